@@ -1,6 +1,6 @@
 """What the process does that workers are forked from: it imports their code, and hides that from the collector.
 
-The collector writes to each object that it looks at, and every worker would get a copy of the object's page.
+The collector would look through all of torch many times during the import, and once more at the end.
 """
 
 import gc
