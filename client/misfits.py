@@ -51,24 +51,41 @@ def misfit(task: Task, module: Module, dataset: Dataset[Any], device: str, faile
     module.to(device).eval()
     with task.blamed("data()"):
         inputs, targets = next(iter(DataLoader(dataset, _MANY if failed else _FEW)))
+    known = in_memory(dataset)
     try:
         with torch.no_grad():
             output = module(inputs.to(device))
+            if known is not None and known[0].dtype in (torch.int32, torch.int64):
+                module(_extremes(known[0]).to(device))  # private training raises no error at an index beyond its table
     except Exception as error:  # noqa: BLE001 - whatever the task's model raises
         return f"{task.path}: {_unfit_inputs(inputs.to(device), module)}: {type(error).__name__}: {error}"
     if task.has_own_loss:
         weights = _dtype(module)
         if not failed or targets.dtype == weights or not _takes(task, output, targets.to(device, weights)):
-            return None
+            return None if failed else _no_probabilities(task, output, targets.to(device))
         return (
             f"{task.path}: data() gives targets, the second of each pair, in {targets.dtype}, and model() has weights "
             f"in {weights}: most losses need targets.float()"
         )
     if not isinstance(output, Tensor):
         return f"{task.path}: model() gives a {type(output).__name__}, expected one tensor: return the part to train on"
-    known = in_memory(dataset)
     told = _unfit_targets(output, targets if known is None else known[1])
     return f"{task.path}: {told}" if told else None
+
+
+def _extremes(inputs: Tensor) -> Tensor:
+    """Return the examples with the least and the largest of all values: shape (2, …)."""
+    return inputs[torch.stack([inputs.argmin(), inputs.argmax()]) // inputs[0].numel()]
+
+
+def _no_probabilities(task: Task, output: Tensor, targets: Tensor) -> str | None:
+    """Return what is wrong if BCELoss gets no probabilities. Private training raises all other errors itself."""
+    try:
+        task.loss(output, targets)
+    except TaskError as error:
+        if "between 0 and 1" in str(error):
+            return f"{error}: expected probabilities; for a model without a sigmoid take BCEWithLogitsLoss"
+    return None
 
 
 def not_finite(tensors: tuple[Tensor, ...]) -> str | None:

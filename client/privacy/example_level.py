@@ -44,6 +44,10 @@ from fedbucket.exchange.errors import UnsupportedModel
 
 log = logging.getLogger(__name__)
 
+_NOT_FINITE = (
+    "%d of %d examples count as 0: their gradients are not finite. Look for NaN in the data, an index beyond its "
+    "embedding, or BCELoss on numbers outside 0 to 1"
+)
 _SLOTS = ".slots"  # in a checkpoint; no parameter's name begins with a dot
 _MOST = 1024  # slots that are computed together, unless the client asks for more
 _HELD = 2**20  # elements of these rows and of their layers' outputs: more would leave the cache
@@ -145,7 +149,7 @@ class ClippedGradients:
             place = {"slots": done, "non_finite": non_finite, "general": not self._layers}
             saves.passed(partial(snapshot, kept, None, place))
         if non_finite:
-            log.warning("%d of %d examples count as 0: their gradients are not finite", non_finite, len(inputs))
+            log.warning(_NOT_FINITE, non_finite, len(inputs))
         return ClippedSum(sums, non_finite)
 
     def _tried(self, parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> dict[str, Layer]:
@@ -207,14 +211,17 @@ class ClippedGradients:
         def example_loss(free: dict[str, Tensor], zeros: dict[str, Tensor], x: Tensor, y: Tensor) -> Any:
             with one_at_a_time(taps.adding(zeros)):
                 output = output_of(self._model, frozen | cut | free, x.unsqueeze(0))
-                return self._loss(output, y.unsqueeze(0)), taps.seen
+                loss = self._loss(output, y.unsqueeze(0))
+            if not loss.requires_grad and all(taps.calls[name] == 1 for name in zeros):
+                raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")
+            return loss, taps.seen
 
         zeros = {weight: cut[weight].new_zeros(layer.shape) for weight, layer in (self._layers or {}).items()}
         return vmap(partial(_of_one_example, example_loss, free, zeros), randomness="different")(x, y)
 
 
 def _of_one_example(example_loss: Any, free: dict[str, Tensor], zeros: dict[str, Tensor], x: Tensor, y: Tensor) -> Any:
-    """Return what `torch.func.grad(example_loss)` would, which imports torch's compiler: a second and 70 MB.
+    """Return what `torch.func.grad(example_loss)` would. `grad` imports torch's compiler, which takes a second.
 
     The way back must be under `vmap`, too. On a whole batch torch chooses some formulas by all rows together: that of a
     product, say, by whether any row has a zero.

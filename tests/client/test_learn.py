@@ -295,6 +295,28 @@ def test_a_client_that_is_protected_as_a_whole_is_not_silenced_by_an_overflow(tm
     assert not any(each.any() for each in mechanism.release(found.difference, np.zeros)[0].values())
 
 
+SMALL_TABLE = """
+def model():
+    return torch.nn.Embedding(40, 3)
+
+def data(source, split):
+    return torch.utils.data.TensorDataset(torch.arange(50), torch.arange(50) % 3) if split == "train" else None
+"""
+LOGITS = """
+def loss(output, target):
+    return torch.nn.BCELoss()(output[:, 0] - 100, (target > 0).float())
+"""
+
+
+@pytest.mark.parametrize(("more", "told"), [(SMALL_TABLE, "index out of range"), (LOGITS, "take BCEWithLogitsLoss")])
+def test_mistakes_that_private_training_passes_over_are_told_before_it_begins(tmp_path: Path, more: str, told: str):
+    write_task(tmp_path, more)
+    write_data(tmp_path / "own.npz", examples=EXAMPLES)
+    settings = federation_settings(privacy=PRIVATE)
+    with pytest.raises(TaskError, match=told):
+        learning(tmp_path, settings).look(settings)
+
+
 FROZEN = """
 def model():
     module = torch.nn.Sequential(torch.nn.Linear(2, 4), torch.nn.Linear(4, 3))

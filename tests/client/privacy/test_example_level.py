@@ -501,6 +501,11 @@ def test_a_layer_with_two_names_keeps_its_parameters(generator):
     assert layer.weight is weight
 
 
+def test_a_loss_without_a_gradient_is_refused_and_not_trained_on_noise(generator):
+    with pytest.raises(UnsupportedModel, match="the loss has no gradient"):
+        clipped_gradient_sum(nn.Linear(6, 3), lambda output, _: output.detach().sum(), *batch(generator), 1.0)
+
+
 def test_no_examples_give_nothing():
     found = clipped_gradient_sum(
         nn.Linear(6, 3), functional.cross_entropy, torch.zeros(0, 6), torch.zeros(0).long(), 1.0
