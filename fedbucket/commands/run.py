@@ -4,6 +4,7 @@ import json
 import signal
 import sys
 import tomllib
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -64,9 +65,10 @@ def command(
             click.echo(_TUNING, err=True)
         log_beside_the_line()
         show, runs = None if as_json else sys.stderr, []
+        start = partial(run_federation, federation, forks="torch" not in sys.modules)  # a caller may have used it
         for each in [changes | {"train.seed": seed} for seed in range(seeds)] if seeds else [changes]:
             place = out / f"seed-{each['train.seed']}" if out and seeds else out
-            runs.append(run_federation(federation, place, init, chaos, show, not no_baselines, simulate, each))
+            runs.append(start(place, init, chaos, show, not no_baselines, simulate, each))
         folder, summary = runs[0]
         if seeds:
             found = compare({f"seed {seed}": recorded(str(run.path)) for seed, (run, _) in enumerate(runs)})

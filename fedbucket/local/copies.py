@@ -6,10 +6,7 @@ a few large ones do, too. What clients create is sent back, and created in this 
 
 import os
 import signal
-import sys
-import threading
 import time
-import warnings
 from collections.abc import Sequence
 from concurrent.futures import Future
 from concurrent.futures.process import BrokenProcessPool
@@ -21,7 +18,8 @@ import numpy as np
 
 from fedbucket.exchange.stores import ANY_SIZE
 from fedbucket.local.folder import FederationFolder
-from fedbucket.local.pool import Outcome, bearable, cores, uninterrupted
+from fedbucket.local.forks import can_fork, forking
+from fedbucket.local.pool import Outcome, bearable, cores
 from fedbucket.local.simulation import MemoryRun, OneProcess
 
 if TYPE_CHECKING:
@@ -35,10 +33,9 @@ Job = tuple[Future[Outcome], tuple[Any, ...]]  # the arguments are those of `Wor
 def can_copy(federation: FederationFolder) -> bool:
     """Return whether this process may be forked to train the clients of a federation.
 
-    No other thread may hold a lock. A fork cannot use a GPU that this process has used, and macOS bears no forks.
+    A fork cannot use a GPU that this process has used.
     """
-    on_cpus = all(client.device == "cpu" for client in federation.clients.values())
-    return sys.platform == "linux" and threading.active_count() == 1 and on_cpus
+    return can_fork() and all(client.device == "cpu" for client in federation.clients.values())
 
 
 class Copies(OneProcess):
@@ -73,7 +70,7 @@ class Copies(OneProcess):
         parts = [[job for job in jobs if places[job[1][0]] % self._parts == part] for part in range(self._parts)]
         copies: list[_Copy] = []
         try:
-            with uninterrupted():  # a Ctrl-C comes once all copies are known
+            with forking():
                 copies.extend(_Copy(self._worker, self._run, part) for part in parts[1:] if part)
             self._do(parts[0])
             for copy in copies:
@@ -99,8 +96,7 @@ class _Copy:
         self._bytes = os.fdopen(os.memfd_create("created"), "w+b")  # a pipe takes three times as long
         arguments = [arguments for _, arguments in jobs]
         self._process = get_context("fork").Process(target=_answer, args=(worker, run, arguments, other, self._bytes))
-        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # NumPy's idle threads hold no lock
-            self._process.start()
+        self._process.start()
         other.close()
 
     def take(self) -> None:

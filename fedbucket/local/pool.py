@@ -1,10 +1,10 @@
-"""Worker processes: they import torch, this process does not; and one that dies is replaced."""
+"""Worker processes: they run all that needs torch, and one that dies is replaced."""
 
 import logging
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager
@@ -22,6 +22,8 @@ from fedbucket.exchange.errors import RunStopped
 from fedbucket.local.folder import FederationFolder, RunFolder
 
 log = logging.getLogger(__name__)
+
+PRELOAD = "fedbucket.local.preload"  # the module that imports all that workers need
 
 _COPIES = 12  # of a model in a worker: its files, weights, gradients and momentum, and sums and noise in float64
 _BESIDE = 2**28  # bytes of a worker beside these: its share of torch, and the activations of a usual batch
@@ -61,25 +63,29 @@ class Pool:
     """
 
     def __init__(self, federation: FederationFolder, run: RunFolder, most: int | None = None) -> None:
-        self._arguments = (federation, run)
+        self._arguments = (federation, run, dict(os.environ))
         self.size = max(1, min(most or cores(), cores(), len(federation.clients)))
         self._context = _context()
-        self._executor = self._begin()
+        self._executor: ProcessPoolExecutor | None = None  # until a job needs one
 
-    def prepare(self) -> bool:
-        """Begin to import what workers need, while this process goes on; return whether that is possible here."""
-        if self._context.get_start_method() != "forkserver":
-            return False
-        with _ready_to_start():
-            ensure_running()
-        return True
+    def prepare(self, meanwhile: Callable[[], None]) -> None:
+        """Import what workers need, before the first job.
+
+        Args:
+            meanwhile: works ahead during the import. Any process may call it, or none.
+        """
+        if self._context.get_start_method() == "forkserver":
+            self._executor = self._begin()
+            with _ready_to_start():
+                ensure_running()
+            meanwhile()
 
     def fit(self, model: int, base: int = 0) -> None:
         """Keep no more workers than memory bears, as `bearable` has it; call it while no job is under way."""
         if (size := bearable(self.size, model, base)) < self.size:
-            self._executor.shutdown()
-            self.size = size
-            self._executor = self._begin()
+            if self._executor is not None:
+                self._executor.shutdown()
+            self.size, self._executor = size, None
 
     def submit(self, method: str, *arguments: Any) -> Future[Outcome]:
         """Call a method of `workers.Worker` in a worker process.
@@ -88,6 +94,7 @@ class Pool:
         nobody knows beforehand how much memory a task's activations and data take.
         """
         with _ready_to_start():  # a worker may be started here, and stays so: this process decides when it ends
+            self._executor = self._executor or self._begin()
             try:
                 return self._executor.submit(_attempt, method, *arguments)
             except BrokenProcessPool:
@@ -115,6 +122,8 @@ class Pool:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if self._executor is None:
+            return
         if kind is None:
             self._executor.shutdown()
             return
@@ -125,8 +134,8 @@ class Pool:
                 worker.terminate()
 
     def _begin(self) -> ProcessPoolExecutor:
-        with _ready_to_start():  # it imports much, and a Ctrl-C amid an import may be lost
-            return ProcessPoolExecutor(self.size, self._context, _begin_worker, (*self._arguments, dict(os.environ)))
+        with _ready_to_start():  # multiprocessing lets Ctrl-C through again once it has started its tracker
+            return ProcessPoolExecutor(self.size, self._context, begin_worker, self._arguments)
 
 
 def bearable(workers: int, model: int, base: int) -> int:
@@ -156,7 +165,7 @@ def _context() -> BaseContext:
     if sys.platform != "linux" or not _bears_sockets():
         return get_context("spawn")
     context = get_context("forkserver")
-    context.set_forkserver_preload(["fedbucket.local.preload"])
+    context.set_forkserver_preload([PRELOAD])
     return context
 
 
@@ -205,7 +214,8 @@ def value_of(future: Future[Outcome]) -> Any:
     return outcome.value
 
 
-def _begin_worker(federation: FederationFolder, run: RunFolder, environment: dict[str, str]) -> None:
+def begin_worker(federation: FederationFolder, run: RunFolder, environment: dict[str, str]) -> None:
+    """Make this process a worker of the run."""
     os.environ.clear()  # it is that of the first run, where one process has several
     os.environ.update(environment)
     os.dup2(2, 1)  # what a task prints is no result: `fedbucket run --json` writes JSON and nothing else

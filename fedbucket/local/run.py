@@ -4,6 +4,7 @@ import re
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any, TextIO
@@ -20,6 +21,7 @@ from fedbucket.local.copies import Copies, can_copy
 from fedbucket.local.delivery import Chaos, Queue
 from fedbucket.local.federation import LocalFederation
 from fedbucket.local.folder import FederationFolder, RunFolder, read_folder
+from fedbucket.local.forks import Forks, can_fork
 from fedbucket.local.journal import read_rounds
 from fedbucket.local.lock import alone
 from fedbucket.local.pool import Pool
@@ -44,6 +46,7 @@ def run_federation(
     simulate: bool = False,
     changes: Mapping[str, Any] | None = None,
     tasks: Functions | None = None,
+    forks: bool = False,
 ) -> tuple[RunFolder, dict[str, Any]]:
     """Run a federation on this machine, or go on with a run that was interrupted.
 
@@ -58,6 +61,7 @@ def run_federation(
         changes: settings in place of the file's, by path: {"train.learning_rate": 0.1}.
         tasks: the task's functions by name, for all clients, in place of the files that they name. They run in this
             process: not every function, such as one of a notebook's cell, can be sent to another.
+        forks: whether workers may be forks of this process, which then imports torch and must never compute with it.
 
     Returns:
         The run's folder and the content of its summary.json.
@@ -85,9 +89,9 @@ def run_federation(
     if settings.guarantee is not None and not begun and path != Path("runs", settings.name).resolve():
         progress.note("this run has accounts of its own: what all runs spend of ε on the same data adds up")
     queue: Queue[ObjectCreated] = Queue(Chaos(chaos) if chaos is not None else None)
-    with alone(run), _pool(folder, run, tasks) as pool:
-        if not exists(run.parent, str(keys.Finished(settings.name))) and pool.prepare():
-            _account_ahead(settings, folder.clients)
+    with alone(run), _pool(folder, run, tasks, forks) as pool:
+        if not exists(run.parent, str(keys.Finished(settings.name))):
+            pool.prepare(partial(_account_ahead, settings, folder.clients))
         given = pool.call("first_model", init.resolve()) if init else None
         LocalFederation(folder, run, pool, queue, progress).go(given)
         return run, write_results(folder, run, pool, progress, _NO_FILE if tasks is not None else None)
@@ -105,7 +109,7 @@ def _refuse_what_cannot_go_on(run: RunFolder, begun: bool) -> None:
 
 
 def _account_ahead(settings: FederationSettings, clients: Mapping[str, ClientSettings]) -> None:
-    """Compute what each round will cost, while other processes import torch: they find it in `run.accounting`."""
+    """Compute what each round will cost, while another process imports torch: all find it in `run.accounting`."""
     if (mechanism := mechanism_of(settings, settings.roster[0])) is None:
         return
     deltas = {mechanism.privacy.delta, *(client.budget.delta for client in clients.values() if client.budget)}
@@ -116,11 +120,11 @@ def _account_ahead(settings: FederationSettings, clients: Mapping[str, ClientSet
         epsilon(mechanism.events * rounds, delta)
 
 
-def _pool(federation: FederationFolder, run: RunFolder, tasks: Functions | None) -> Pool:
+def _pool(federation: FederationFolder, run: RunFolder, tasks: Functions | None, forks: bool) -> Pool:
     if tasks is not None:
         return OneProcess(federation, run, tasks=tasks)
     if not isinstance(run, MemoryRun):
-        return Pool(federation, run)
+        return Forks(federation, run) if forks and can_fork() else Pool(federation, run)
     return Copies(federation, run) if can_copy(federation) else OneProcess(federation, run)
 
 

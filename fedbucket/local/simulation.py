@@ -93,9 +93,8 @@ class OneProcess(Pool):
         torch.set_num_threads(1)  # as in a worker: more would add up in another order
         gc.freeze()  # or the collector would look through all clients' settings again and again
 
-    def prepare(self) -> bool:
-        """Return False: all is imported here already."""
-        return False
+    def prepare(self, meanwhile: Callable[[], None]) -> None:
+        """Do nothing: all is imported here already."""
 
     def submit(self, method: str, *arguments: Any) -> Future[Outcome]:
         done: Future[Outcome] = Future()

@@ -1,4 +1,4 @@
-"""What runs in worker processes: everything that needs torch. The process that delivers events never imports it."""
+"""What runs in worker processes: everything that needs torch."""
 
 import logging
 import os
