@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.aggregator.strategies.stripes import in_turn
+from fedbucket.aggregator.strategies.stripes import BLOCK, in_turn
 from fedbucket.exchange import keys, strict_json
 from fedbucket.exchange.errors import InvalidTensorFile, UpdateRejected, VersionMismatch
 from fedbucket.exchange.masking.numbers import BODY, masked_tensors
@@ -34,7 +34,7 @@ from fedbucket.exchange.weights import layout
 from fedbucket.exchange.weights.file import Piece, WeightFile, open_weights, stripes
 from fedbucket.exchange.weights.layout import Tensor
 
-_BLOCK_ELEMENTS = 2**18  # 2 MiB of float64 at a time
+_BLOCK_ELEMENTS = 2**18  # read at a time: at most 2 MiB
 _APART = 1000  # tensors that may lie anywhere: two dtypes in turn make many
 _DETAIL_CHARACTERS = 300  # a client chooses what it sends; what is repeated of it in a receipt is bounded
 
@@ -215,7 +215,7 @@ def _scan(update: WeightFile, model: WeightFile, workers: int) -> tuple[str, flo
     digest = hashlib.sha256(_read_head(update))
     square = 0.0
     jobs = (partial(_measure, update, model, pieces) for pieces in stripes(update.layout.floating, _BLOCK_ELEMENTS))
-    for runs, part in in_turn(jobs, workers):
+    for runs, part in in_turn(jobs, workers, caller_works=True):
         for data in runs:
             digest.update(data)
         square += part
@@ -246,23 +246,28 @@ def _read_head(update: WeightFile) -> bytes:
 def _measure(update: WeightFile, model: WeightFile, pieces: list[Piece]) -> tuple[list[memoryview], float]:
     """Return the bytes of a stripe of the update, and its squared distance from the model; raises UpdateRejected."""
     runs = list(update.read_raw(pieces))
-    with np.errstate(invalid="ignore"):  # a signalling NaN: rejected like any other, and no warning
-        values = np.concatenate([layout.decode(dtype, data) for dtype, data in runs], dtype=np.float64)
-    _check_finite(values, pieces, model)
-    start = 0
-    with np.errstate(over="ignore"):
-        for old in model.read(pieces):
-            values[start : start + len(old)] -= old  # in place: fresh memory costs more than the arithmetic
-            start += len(old)
-        return [data for _, data in runs], float(np.sum(np.multiply(values, values, out=values)))
+    with np.errstate(invalid="ignore", over="ignore"):  # a signalling NaN: rejected like any other, and no warning
+        values = _joined([layout.decode(dtype, data) for dtype, data in runs])
+        _check_finite(values, pieces, model)
+        old, square = _joined(list(model.read(pieces))), 0.0
+        for begin in range(0, len(values), BLOCK):
+            block = values[begin : begin + BLOCK].astype(np.float64)
+            block -= old[begin : begin + BLOCK]
+            square += float(np.square(block, out=block).sum())
+    return [data for _, data in runs], square
 
 
-def _check_finite(values: NDArray[np.float64], pieces: list[Piece], model: WeightFile) -> None:
+def _joined(runs: list[NDArray[Any]]) -> NDArray[Any]:
+    """Return the runs as one array in the widest of their dtypes; a single run is not copied."""
+    return runs[0] if len(runs) == 1 else np.concatenate(runs)
+
+
+def _check_finite(values: NDArray[Any], pieces: list[Piece], model: WeightFile) -> None:
     start = 0
     for piece in pieces:
         dtype = model.layout.tensors[piece.name].dtype
         found = values[start : start + piece.count]
-        if not layout.fits(dtype, max(found.max(), -found.min())):  # a NaN is both
+        if not layout.fits(dtype, float(max(found.max(), -found.min()))):  # a NaN is both
             raise UpdateRejected(
                 RejectionCode.NON_FINITE, f"tensor {piece.name!r} holds a value that is not finite in {dtype}"
             )

@@ -161,14 +161,18 @@ def _jobs(model: WeightFile, rule: Rule | None, workers: int) -> Iterator[Callab
                 yield partial(_keep, model, pieces)
 
 
-def in_turn(jobs: Iterator[Callable[[], _T]], workers: int) -> Iterator[_T]:
-    """Yield what the jobs return, in order; at most `workers` of them run at a time, and one more result waits."""
+def in_turn(jobs: Iterator[Callable[[], _T]], workers: int, caller_works: bool = False) -> Iterator[_T]:
+    """Yield what the jobs return, in order; at most `workers` of them run at a time, and one more result waits.
+
+    Args:
+        caller_works: whether a result takes the caller as long as its job took. The caller is then one of the workers.
+    """
     first = list(islice(jobs, 2))
     jobs = chain(first, jobs)
     if workers == 1 or len(first) < 2:  # a thread takes longer to start than a small model to read
         yield from (job() for job in jobs)
         return
-    with ThreadPoolExecutor(workers) as pool:
+    with ThreadPoolExecutor(workers - caller_works) as pool:
         pending: deque[Future[_T]] = deque()
         for job in jobs:
             pending.append(pool.submit(job))

@@ -9,6 +9,8 @@ from functools import cache
 from io import BytesIO
 from threading import Lock
 
+import numpy as np
+
 from fedbucket.exchange.errors import AlreadyExists, NotFound, ObjectTooLarge, StoreError, VersionMismatch
 from fedbucket.exchange.stores.protocol import READ_LIMIT, ObjectInfo, Writer, check_key, check_prefix, is_key
 
@@ -67,12 +69,12 @@ class MemoryStore:
         data = self._get(key, version).data
         if offset + len(buffer) > len(data):
             raise StoreError(f"{key}: bytes {offset}…{offset + len(buffer)} asked for, it has {len(data)}")
-        buffer[:] = memoryview(data)[offset : offset + len(buffer)]
+        np.asarray(buffer)[:] = np.frombuffer(data, np.uint8, len(buffer), offset)  # NumPy lets other threads run
 
     @contextmanager
     def writer(self, key: str, size: int) -> Iterator[Writer]:
         check_key(key)
-        out = BytesIO()
+        out = BytesIO(bytes(size))  # or it would be copied again and again as it grows
         yield out
         if out.tell() != size:
             raise StoreError(f"{key}: {size} bytes announced, {out.tell()} written")

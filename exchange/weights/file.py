@@ -45,7 +45,7 @@ class WeightFile:
             VersionMismatch: the file was replaced since its layout was read.
         """
         for dtype, begin, end in _runs(pieces, self.layout):
-            data = memoryview(bytearray(end - begin)) if buffer is None else buffer[: end - begin]
+            data = np.empty(end - begin, np.uint8).data if buffer is None else buffer[: end - begin]
             self.store.read_into(self.key, self.layout.data_begin + begin, data, self.version)
             yield dtype, data
 
