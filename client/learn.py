@@ -1,13 +1,14 @@
 """One round of local training, and the first model."""
 
 import logging
-from collections.abc import Mapping, Sized
+from collections.abc import Iterable, Mapping, Sized
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import Dataset
 
@@ -26,6 +27,7 @@ from fedbucket.client.privacy.noise import Source
 from fedbucket.client.privacy.quiet import quietly
 from fedbucket.client.privacy.slots import enough_slots, random_slots
 from fedbucket.client.refusals import (
+    is_finite,
     refuse_non_finite_weights,
     refuse_rows_out_of_sight,
     refuse_undeclared_rows,
@@ -61,7 +63,7 @@ def initial_model(task: Task, settings: FederationSettings, given: Mapping[str, 
     base = base_of(task, module, derive_seed(seed, "other weights"))
     metadata = {"federation": settings.name, "round": "0"} | ({BASE: digest_of(base)} if base else {})
     state = {name: tensor for name, tensor in module.state_dict().items() if name not in base}
-    weights = arrays_of(state) if given is None else fitted(module, given, task.path, base)
+    weights = views_of(state) if given is None else fitted(module, given, task.path, base)
     refuse_non_finite_weights(module)
     return layout.dump(weights, metadata)
 
@@ -185,7 +187,7 @@ class LocalTraining:
                 fit(task, module, dataset, train, seed, train.local_epochs, self._settings.device, saves)
         state = module.state_dict()
         after = views_of({name: state[name] for name in moving})  # whatever the task's own train() has frozen since
-        self._warn_of_divergence(after)
+        self._warn_of_divergence(state[name] for name in moving)
         if not hidden:
             return Learned({}, metrics, weights=after)
         difference = {name: np.subtract(weights, before[name], dtype=np.float64) for name, weights in after.items()}
@@ -214,10 +216,8 @@ class LocalTraining:
         refuse_unfit_metrics(task, metrics, settings.stop)
         return metrics, None
 
-    def _warn_of_divergence(self, trained: Mapping[str, NDArray[Any]]) -> None:
-        if not self._diverged and not all(
-            np.isfinite([each.min(), each.max()]).all() for each in trained.values() if each.size
-        ):
+    def _warn_of_divergence(self, trained: Iterable[Tensor]) -> None:
+        if not self._diverged and not all(map(is_finite, trained)):
             self._diverged = True  # said once: most often every later round ends so, too
             log.warning(
                 "%s: training ended in weights that are not finite: look for NaN in the data, or take a smaller "

@@ -14,7 +14,7 @@ from fedbucket.exchange.settings import FederationSettings, StopSettings
 
 def refuse_non_finite_weights(module: Module) -> None:
     """Raise InvalidTensorFile, before anything is charged, for a model with weights that are not finite."""
-    if unfit := [name for name, tensor in module.state_dict().items() if not _is_finite(tensor)]:
+    if unfit := [name for name, tensor in module.state_dict().items() if not is_finite(tensor)]:
         raise InvalidTensorFile(f"the global model holds values that are not finite, in {unfit}; nothing was learned")
 
 
@@ -66,6 +66,6 @@ def refuse_unfit_metrics(task: Task, metrics: Metrics, stop: StopSettings) -> No
         )
 
 
-def _is_finite(tensor: Tensor) -> bool:
+def is_finite(tensor: Tensor) -> bool:
     """Return whether all values are: the least and the largest tell it, in a fraction of the time."""
     return not tensor.numel() or all(isfinite(end.item()) for end in tensor.aminmax())
