@@ -65,7 +65,7 @@ def command(
             click.echo(_TUNING, err=True)
         log_beside_the_line()
         show, runs = None if as_json else sys.stderr, []
-        start = partial(run_federation, federation, forks="torch" not in sys.modules)  # a caller may have used it
+        start = partial(run_federation, federation, own_process="torch" not in sys.modules)
         for each in [changes | {"train.seed": seed} for seed in range(seeds)] if seeds else [changes]:
             place = out / f"seed-{each['train.seed']}" if out and seeds else out
             runs.append(start(place, init, chaos, show, not no_baselines, simulate, each))

@@ -12,19 +12,21 @@ from concurrent.futures import Future
 from concurrent.futures.process import BrokenProcessPool
 from multiprocessing import Pipe, get_context
 from multiprocessing.connection import Connection
-from typing import TYPE_CHECKING, Any, BinaryIO
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedbucket.exchange.stores import ANY_SIZE
 from fedbucket.local.folder import FederationFolder
 from fedbucket.local.forks import can_fork, forking
-from fedbucket.local.pool import Outcome, bearable, cores
+from fedbucket.local.pool import Outcome, bearable, cores, die_with_parent
 from fedbucket.local.simulation import MemoryRun, OneProcess
 
 if TYPE_CHECKING:
     from fedbucket.local.workers import Worker
 
+_THREADS = 4  # of an evaluation, at most: a container may see far more cores than it gets
 _WORTH = 0.1  # seconds of work, for which copies are made
 
 Job = tuple[Future[Outcome], tuple[Any, ...]]  # the arguments are those of `Worker.answer`, the client first
@@ -38,12 +40,22 @@ def can_copy(federation: FederationFolder) -> bool:
     return can_fork() and all(client.device == "cpu" for client in federation.clients.values())
 
 
+def ask_for_huge_pages() -> None:
+    """Let torch, once this process imports it, keep large tensors in pages of 2 MiB, as NumPy does by itself.
+
+    After each fork, the first write to a page costs a fault.
+    """
+    if Path("/sys/kernel/mm/transparent_hugepage").exists():  # torch warns where Linux has none
+        os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
+
+
 class Copies(OneProcess):
     """Shares out what clients have to do; use it as a context."""
 
     def __init__(self, federation: FederationFolder, run: MemoryRun) -> None:
         super().__init__(federation, run)
         self._parts = max(1, min(cores(), len(federation.clients)))
+        self._worker.threads = min(cores(), _THREADS)  # nobody trains while a model is evaluated
         self._run = run
         self._jobs: list[Job] = []
         self._seconds: float | None = None  # that a client took
@@ -60,10 +72,10 @@ class Copies(OneProcess):
     def work(self) -> None:
         jobs, self._jobs = self._jobs, []
         self._run.created.clear()
-        if jobs and self._seconds is None:  # what the first client imports and computes, all copies have from here on
-            self._do(jobs[:1])
-            jobs = jobs[1:]
-        if self._seconds is None or len(jobs) * self._seconds < _WORTH:
+        if jobs and self._seconds is None and self._worker.trains_itself:  # it may ask for threads
+            self._do([jobs.pop(0)])
+        is_little = len(jobs) * (self._seconds or _WORTH) < _WORTH
+        if is_little or not self._worker.has_one_thread:  # a copy would wait for ever for this process's threads
             self._do(jobs)
             return
         places = {client: place for place, client in enumerate({arguments[0]: None for _, arguments in jobs})}
@@ -92,10 +104,9 @@ class _Copy:
 
     def __init__(self, worker: "Worker", run: MemoryRun, jobs: Sequence[Job]) -> None:
         self._run, self._jobs = run, jobs
-        self._answer, other = Pipe(duplex=False)
-        self._bytes = os.fdopen(os.memfd_create("created"), "w+b")  # a pipe takes three times as long
+        self._answer, other = Pipe(duplex=True)  # a pair of sockets, which is faster than a pipe
         arguments = [arguments for _, arguments in jobs]
-        self._process = get_context("fork").Process(target=_answer, args=(worker, run, arguments, other, self._bytes))
+        self._process = get_context("fork").Process(target=_answer, args=(worker, run, arguments, other))
         self._process.start()
         other.close()
 
@@ -103,12 +114,11 @@ class _Copy:
         """Wait for the copy, and take over what its clients have created."""
         try:
             outcomes, created, sizes = self._answer.recv()
-        except EOFError:
+            read = _received(self._answer, sizes)
+        except (EOFError, OSError):
             for future, _ in self._jobs:
                 future.set_exception(BrokenProcessPool("a copy of this process died"))
             return
-        self._bytes.seek(0)
-        read = [self._bytes.read(size) for size in sizes]
         for bucket, key, place in created:
             self._run.bucket(bucket).create(key, read[place])
         for (future, _), outcome in zip(self._jobs, outcomes, strict=True):
@@ -120,14 +130,21 @@ class _Copy:
         self._process.kill()
         self._process.join()
         self._answer.close()
-        self._bytes.close()
 
 
-def _answer(
-    worker: "Worker", run: MemoryRun, jobs: Sequence[tuple[Any, ...]], answer: Connection, file: BinaryIO
-) -> None:
-    """Do some jobs in a copy, and send back their outcomes and all new objects, whose bytes go to `file`."""
+def _received(answer: Connection, sizes: Sequence[int]) -> list[bytes]:
+    """Return objects of these sizes, each copied once; raises EOFError if the copy died while it sent them."""
+    with open(answer.fileno(), "rb", closefd=False) as file:
+        found = [file.read(size) for size in sizes]
+    if sum(map(len, found)) < sum(sizes):
+        raise EOFError
+    return found
+
+
+def _answer(worker: "Worker", run: MemoryRun, jobs: Sequence[tuple[Any, ...]], answer: Connection) -> None:
+    """Do some jobs in a copy, and send back their outcomes and all new objects."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the first process decides when this one ends
+    die_with_parent()
     np.random.seed()  # or the tasks of all copies would draw the same numbers
     run.created.clear()
     outcomes = [worker.attempt("answer", *arguments) for arguments in jobs]
@@ -135,7 +152,7 @@ def _answer(
     objects = [run.bucket(bucket).read(key, limit=ANY_SIZE) for bucket, key in run.created]
     distinct = {id(data): data for data in objects}
     places = {identity: place for place, identity in enumerate(distinct)}
-    sizes = [file.write(data) for data in distinct.values()]
-    file.flush()
     created = [(*where, places[id(data)]) for where, data in zip(run.created, objects, strict=True)]
-    answer.send((outcomes, created, sizes))
+    answer.send((outcomes, created, [len(data) for data in distinct.values()]))
+    with open(answer.fileno(), "wb", closefd=False) as file:
+        file.writelines(distinct.values())

@@ -1,5 +1,6 @@
 """Workers as forks of the run's own process, which saves two interpreters: some 45 MiB, and the time of their start."""
 
+import gc
 import logging
 import signal
 import sys
@@ -37,6 +38,8 @@ class Forks(Pool):
     def prepare(self, meanwhile: Callable[[], None]) -> None:
         with _beside(meanwhile), uninterrupted():  # a Ctrl-C amid an import may be lost
             import_module(PRELOAD)
+            if self._arguments[0].settings.guarantee is not None:
+                import_module("scipy.special")  # each worker would import it for its first noise
         with forking():
             self._executor = ProcessPoolExecutor(self.size, get_context("fork"), _begin_fork, self._arguments)
             self._executor.submit(int)  # the first job starts all workers, before the executor starts its threads
@@ -57,6 +60,7 @@ def _beside(job: Callable[[], None]) -> Iterator[None]:
 
 
 def _try(job: Callable[[], None]) -> None:
+    gc.disable()  # this process lives for some seconds, most of them in imports
     with suppress(FedbucketError):  # the job only works ahead: the run meets the same error, and reports it
         job()
 

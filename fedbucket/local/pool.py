@@ -4,12 +4,13 @@ import logging
 import os
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager
 from dataclasses import dataclass
-from multiprocessing import get_context
+from multiprocessing import get_context, parent_process
 from multiprocessing.context import BaseContext
 from multiprocessing.forkserver import ensure_running
 from socket import AF_UNIX, socket
@@ -212,6 +213,17 @@ def value_of(future: Future[Outcome]) -> Any:
     if outcome.error is not None:
         raise RunStopped(outcome.error)
     return outcome.value
+
+
+def die_with_parent() -> None:
+    """End this process as soon as the one that started it has ended, however rudely."""
+
+    def wait() -> None:
+        if (parent := parent_process()) is not None:
+            parent.join()
+            os._exit(1)
+
+    threading.Thread(target=wait, daemon=True).start()
 
 
 def begin_worker(federation: FederationFolder, run: RunFolder, environment: dict[str, str]) -> None:

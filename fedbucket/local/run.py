@@ -17,7 +17,7 @@ from fedbucket.exchange.errors import RunStopped
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
 from fedbucket.exchange.stores import exists
 from fedbucket.exchange.waking.events import ObjectCreated
-from fedbucket.local.copies import Copies, can_copy
+from fedbucket.local.copies import Copies, ask_for_huge_pages, can_copy
 from fedbucket.local.delivery import Chaos, Queue
 from fedbucket.local.federation import LocalFederation
 from fedbucket.local.folder import FederationFolder, RunFolder, read_folder
@@ -46,7 +46,7 @@ def run_federation(
     simulate: bool = False,
     changes: Mapping[str, Any] | None = None,
     tasks: Functions | None = None,
-    forks: bool = False,
+    own_process: bool = False,
 ) -> tuple[RunFolder, dict[str, Any]]:
     """Run a federation on this machine, or go on with a run that was interrupted.
 
@@ -61,7 +61,8 @@ def run_federation(
         changes: settings in place of the file's, by path: {"train.learning_rate": 0.1}.
         tasks: the task's functions by name, for all clients, in place of the files that they name. They run in this
             process: not every function, such as one of a notebook's cell, can be sent to another.
-        forks: whether workers may be forks of this process, which then imports torch and must never compute with it.
+        own_process: whether this process serves runs of one kind alone, and nothing else in it uses torch. A run may
+            then set torch up, and fork its workers from here.
 
     Returns:
         The run's folder and the content of its summary.json.
@@ -89,7 +90,7 @@ def run_federation(
     if settings.guarantee is not None and not begun and path != Path("runs", settings.name).resolve():
         progress.note("this run has accounts of its own: what all runs spend of ε on the same data adds up")
     queue: Queue[ObjectCreated] = Queue(Chaos(chaos) if chaos is not None else None)
-    with alone(run), _pool(folder, run, tasks, forks) as pool:
+    with alone(run), _pool(folder, run, tasks, own_process) as pool:
         if not exists(run.parent, str(keys.Finished(settings.name))):
             pool.prepare(partial(_account_ahead, settings, folder.clients))
         given = pool.call("first_model", init.resolve()) if init else None
@@ -120,11 +121,13 @@ def _account_ahead(settings: FederationSettings, clients: Mapping[str, ClientSet
         epsilon(mechanism.events * rounds, delta)
 
 
-def _pool(federation: FederationFolder, run: RunFolder, tasks: Functions | None, forks: bool) -> Pool:
+def _pool(federation: FederationFolder, run: RunFolder, tasks: Functions | None, own_process: bool) -> Pool:
     if tasks is not None:
         return OneProcess(federation, run, tasks=tasks)
     if not isinstance(run, MemoryRun):
-        return Forks(federation, run) if forks and can_fork() else Pool(federation, run)
+        return Forks(federation, run) if own_process and can_fork() else Pool(federation, run)
+    if own_process:
+        ask_for_huge_pages()
     return Copies(federation, run) if can_copy(federation) else OneProcess(federation, run)
 
 

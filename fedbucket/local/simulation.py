@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import cache, cached_property
+from importlib import import_module
 from types import TracebackType
 from typing import Any
 from uuid import uuid4
@@ -17,7 +18,7 @@ from fedbucket.client.memory import memory_bytes
 from fedbucket.exchange.errors import RunStopped
 from fedbucket.exchange.stores.memory import MemoryStore
 from fedbucket.local.folder import FederationFolder, RunFolder
-from fedbucket.local.pool import Outcome, Pool
+from fedbucket.local.pool import PRELOAD, Outcome, Pool
 from fedbucket.wording import size as in_words
 
 Functions = Mapping[str, Callable[..., Any]]
@@ -80,15 +81,18 @@ class OneProcess(Pool):
     def __init__(
         self, federation: FederationFolder, run: RunFolder, most: int | None = None, tasks: Functions | None = None
     ) -> None:
+        import_module(PRELOAD)
         import torch
 
+        from fedbucket.client.draws import DrawnOnce, Draws
         from fedbucket.client.task import load_task, task_of  # here and not above: they import torch
         from fedbucket.local.workers import Worker
 
         # Functions hang on more than their own code, so that what another call has saved of a training is not theirs.
         given = task_of(tasks, version=uuid4().hex) if tasks is not None else None
         self.size = 1
-        self._worker = Worker(federation, run, (lambda *_: given) if given else load_task)
+        draws = Draws()
+        self._worker = Worker(federation, run, lambda *where: DrawnOnce.of(given or load_task(*where), draws))
         self._threads = torch.get_num_threads()
         torch.set_num_threads(1)  # as in a worker: more would add up in another order
         gc.freeze()  # or the collector would look through all clients' settings again and again

@@ -2,12 +2,11 @@
 
 import logging
 import os
-import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache, cached_property, partial
 from math import nan
-from multiprocessing import parent_process
 from pathlib import Path
 from typing import Any
 
@@ -48,7 +47,7 @@ from fedbucket.exchange.stores import ANY_SIZE
 from fedbucket.exchange.waking.events import ObjectCreated
 from fedbucket.local.folder import FederationFolder, RunFolder
 from fedbucket.local.notifying import NotifyingStore
-from fedbucket.local.pool import Outcome
+from fedbucket.local.pool import Outcome, die_with_parent
 from fedbucket.local.progress import log_beside_the_line
 from fedbucket.starting import first_model_of
 from fedbucket.wording import series
@@ -84,7 +83,12 @@ class Worker:
 
     Args:
         load: returns the task of a path, for the agreed [table].
+
+    Attributes:
+        threads: on how many a model is evaluated. All that bears on weights is computed on one.
     """
+
+    threads = 1
 
     def __init__(self, federation: FederationFolder, run: RunFolder, load: Load = load_task) -> None:
         self._federation = federation
@@ -106,6 +110,16 @@ class Worker:
         }
         self._created: list[str] = []
         self._clients = {name: self._client(client) for name, client in federation.clients.items()}
+
+    @property
+    def trains_itself(self) -> bool:
+        """Whether the task has a train() of its own, which no look has tried."""
+        return self._task(self._settings.roster[0]).trains_itself
+
+    @property
+    def has_one_thread(self) -> bool:
+        """Whether torch still trains on one thread: a task may ask for more."""
+        return torch.get_num_threads() == 1
 
     def attempt(self, method: str, *arguments: Any) -> Outcome:
         """Call one of the methods below and say what came of it."""
@@ -154,7 +168,7 @@ class Worker:
         """Try an untrained model on the test set, if there is one, so that what fails there fails at once."""
         if (test := self._test()) is not None:
             task = self._task(self._settings.roster[0])
-            tried = predictions(task, self._tried_module, test, "cpu")
+            tried = self._predictions(task, self._tried_module, test)
             if not task.has_own_metrics:  # which need not be made for a model that has learned nothing
                 task.metrics(*tried)
 
@@ -167,7 +181,7 @@ class Worker:
         if (test := self._test()) is None:
             return {}
         task = self._task(self._settings.roster[0])
-        outputs, targets = predictions(task, self._global_model(round_), test, "cpu")
+        outputs, targets = self._predictions(task, self._global_model(round_), test)
         metrics = task.metrics(outputs, targets)
         return metrics if outputs.isfinite().any() else dict.fromkeys(metrics, nan)  # it has diverged
 
@@ -209,10 +223,15 @@ class Worker:
         for place in ("", *clients):
             try:
                 if (rows := self._held_out(place) if place else self._test()) is not None:
-                    found[place] = scored(place, rows)
+                    with _on_threads(self.threads):
+                        found[place] = scored(place, rows)
             except TaskError as error:  # such as a metric that the few rows of one client do not have
                 log.warning("not measured on %s: %s", f"the rows of {place}" if place else "the test set", error)
         return found
+
+    def _predictions(self, task: Task, module: Module, rows: Dataset[Any]) -> tuple[torch.Tensor, torch.Tensor]:
+        with _on_threads(self.threads):
+            return predictions(task, module, rows, "cpu")
 
     @cached_property
     def _tried_module(self) -> Module:
@@ -254,6 +273,16 @@ class Worker:
         return dataset
 
 
+@contextmanager
+def _on_threads(threads: int) -> Iterator[None]:
+    before = torch.get_num_threads()
+    torch.set_num_threads(max(threads, before))  # a task may have asked for more
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
 _worker: Worker | None = None
 
 
@@ -265,7 +294,7 @@ def begin(federation: FederationFolder, run: RunFolder) -> None:
     share_in(run.accounting)
     log_beside_the_line()
     torch.set_num_threads(1)  # the clients are the parallelism; and the order of additions is the same everywhere
-    threading.Thread(target=_die_with_parent, daemon=True).start()
+    die_with_parent()
 
 
 def attempt(method: str, *arguments: Any) -> Outcome:
@@ -273,9 +302,3 @@ def attempt(method: str, *arguments: Any) -> Outcome:
     if _worker is None:
         raise RuntimeError("begin() has not run in this process")
     return _worker.attempt(method, *arguments)
-
-
-def _die_with_parent() -> None:
-    if (parent := parent_process()) is not None:
-        parent.join()
-        os._exit(1)

@@ -24,6 +24,12 @@ copies._WORTH, copies.cores = 0, lambda: 3
 from fedbucket.commands import main
 main()
 """
+THREADS = """
+def train(model, source, round_):
+    torch.set_num_threads(2)
+    assert not __import__("multiprocessing").parent_process(), "a copy would hang"
+    next(model.parameters()).data += 0.1
+"""
 ONLY_IN_COPIES = "    if __import__('multiprocessing').parent_process() and not Path({mark!r}).exists():\n"
 
 
@@ -92,6 +98,24 @@ def test_copies_end_with_the_process_that_made_them(clinic: Path, tmp_path: Path
     assert "Traceback" not in said
     with pytest.raises(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.mark.lengthy
+def test_no_copy_outlives_a_process_that_is_killed(clinic: Path, tmp_path: Path) -> None:
+    kills = f"import os, time; os.kill(os.getsid(0), 9); time.sleep({2 * PATIENCE})"
+    in_copies(clinic, tmp_path / "kills", kills)
+    with simulation(clinic) as process:
+        process.communicate(timeout=PATIENCE)  # until the last copy has closed its standard error
+    assert process.returncode == -signal.SIGKILL
+
+
+@pytest.mark.lengthy
+def test_a_task_that_asks_for_threads_is_not_trained_in_copies(clinic: Path) -> None:
+    with (clinic / "task.py").open("a") as task:
+        task.write(THREADS)
+    with simulation(clinic) as process:
+        said = process.communicate(timeout=PATIENCE)[1]
+    assert process.returncode == 0, said
 
 
 def test_where_a_client_trains_on_a_gpu_nobody_is_copied(clinic: Path, monkeypatch: pytest.MonkeyPatch) -> None:
