@@ -1,8 +1,9 @@
 """Gradients of single examples, clipped and summed: the sum moves by at most C when an example joins or leaves.
 
 Every gradient is taken under `torch.func.vmap`: as far as its code can tell, the model sees one example at a time, so
-that a clipped gradient depends on its own example alone whatever the model does. Norms and sums are float64. What
-is left of an example's neighbours is its place among them, and that is a secret slot (`client.privacy.slots`).
+that a clipped gradient depends on its own example alone whatever the model does. What is left of an example's
+neighbours is its place among them, and that is a secret slot (`client.privacy.slots`). Norms and sums are float64, or
+float32 with a bound on their rounding (`client.privacy.narrow`).
 
 For the usual layers `vmap` goes back to their outputs only (`client.privacy.taps`). The gradients of their weights are
 formed from that, a few examples at a time (`client.privacy.gradients`), which takes a fraction of the time and memory.
@@ -25,6 +26,7 @@ from torch import Tensor, nn
 from torch.func import vjp, vmap
 
 from fedbucket.client.checkpoints import UNSAVED, Saves
+from fedbucket.client.privacy import narrow
 from fedbucket.client.privacy.gradients import Dense, Gradient, Product, add_clipped, of_linear
 from fedbucket.client.privacy.layers import refuse_batch_statistics, refuse_unmapped
 from fedbucket.client.privacy.room import room_for
@@ -143,7 +145,8 @@ class ClippedGradients:
             rows = kept[_SLOTS][batch].numpy()
             with room_for(len(rows), parameters, self._layers):
                 gradients = self._gradients(parameters, seated(inputs, rows), seated(targets, rows))
-                non_finite += add_clipped(sums, gradients, torch.from_numpy(rows != HOLE).to(inputs.device), target)
+                add = narrow.add_clipped if narrow.suits(sums, gradients, target) else add_clipped
+                non_finite += add(sums, gradients, torch.from_numpy(rows != HOLE).to(inputs.device), target)
             del gradients  # or two micro-batches would be in memory
             done = batch.stop
             place = {"slots": done, "non_finite": non_finite, "general": not self._layers}

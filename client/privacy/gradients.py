@@ -42,7 +42,7 @@ class Dense:
     def squared_norms(self) -> Tensor:
         squares = torch.zeros(len(self.values), dtype=torch.float64, device=self.values.device)
         for columns in self._slices():
-            squares += torch.linalg.vector_norm(self.values[:, columns].double(), dim=1).square()
+            squares += _squares(self.values[:, columns].double())
         return squares
 
     def add_to(self, sums: Sums, factors: Tensor) -> None:
@@ -71,7 +71,7 @@ class Outer:
     rows: Tensor
 
     def squared_norms(self) -> Tensor:
-        return self.deltas.square().sum(1) * (self.rows.square().sum(1) + (self.bias is not None))
+        return _squares(self.deltas) * (_squares(self.rows) + (self.bias is not None))
 
     def add_to(self, sums: Sums, factors: Tensor) -> None:
         deltas = self.deltas * factors[:, None]
@@ -96,7 +96,7 @@ class Looked:
     values: Tensor
 
     def squared_norms(self) -> Tensor:
-        return self.values.square().sum((1, 2))
+        return _squares(self.values.flatten(1))
 
     def add_to(self, sums: Sums, factors: Tensor) -> None:
         sums[self.name].index_add_(0, self.places.flatten(), (self.values * factors[:, None, None]).flatten(0, 1))
@@ -130,7 +130,7 @@ class Product:
 
 def of_linear(weight: str, bias: str | None, seen: Tensor, delta: Tensor) -> Outer | Product:
     """Return the gradient of a linear layer that saw rows, shape (examples, …, in), and has δ, (examples, …, out)."""
-    return _on_rows(weight, bias, seen, delta.reshape(len(delta), -1, delta.shape[-1]), _rows)
+    return _on_rows(weight, bias, _rows(seen), _rows(delta), lambda rows: rows)
 
 
 def of_convolution(
@@ -151,11 +151,12 @@ def of_convolution(
 
 def of_embedding(padding: int | None, weight: str, _: str | None, seen: Tensor, delta: Tensor) -> Looked:
     """Return the gradient of a table in which places were looked up, shape (examples, …); `padding` has none."""
-    places, values = seen.flatten(1), delta.reshape(len(delta), -1, delta.shape[-1]).double()
+    places, values = seen.flatten(1), delta.reshape(len(delta), -1, delta.shape[-1])
     if padding is not None:
         values = values.masked_fill((places == padding)[:, :, None], 0.0)
     first = (places[:, :, None] == places[:, None, :]).byte().argmax(2)  # where each place was looked up first
-    return Looked(weight, places, torch.zeros_like(values).scatter_add_(1, first[:, :, None].expand_as(values), values))
+    merged = torch.zeros_like(values).scatter_add_(1, first[:, :, None].expand_as(values), values)
+    return Looked(weight, places, merged.double())
 
 
 def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Tensor, target: float) -> int:
@@ -185,8 +186,8 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
         norms = squares[some].sqrt()
         finite[some] = norms.isfinite()
         factors[some] = torch.where(finite[some] & present[some], (target / norms).clamp_(max=1), 0.0)
-        _add(sums, formed, finite[some], factors[some])
-    _add(sums, others, finite, factors)
+        add_finite(sums, formed, finite[some], factors[some])
+    add_finite(sums, others, finite, factors)
     return int((present & ~finite).sum())
 
 
@@ -198,11 +199,17 @@ def _on_rows(
     return Product(weight, bias, deltas, seen, rows)
 
 
+def _squares(rows: Tensor) -> Tensor:
+    norms: Tensor = torch.linalg.vector_norm(rows, dim=1)  # `rows.square()` would take as much memory again
+    return norms.square()
+
+
 def _rows(seen: Tensor) -> Tensor:
     return seen.reshape(len(seen), -1, seen.shape[-1])
 
 
-def _add(sums: Sums, gradients: Sequence[Gradient], finite: Tensor, factors: Tensor) -> None:
+def add_finite(sums: Sums, gradients: Sequence[Gradient], finite: Tensor, factors: Tensor) -> None:
+    """Add the gradients that are `finite` to `sums`, each times its factor; both have shape (examples,)."""
     if not finite.all():  # 0·NaN is NaN, so that a factor of 0 would not do
         gradients = [each.blank(~finite) for each in gradients]
     for each in gradients:

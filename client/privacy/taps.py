@@ -19,6 +19,7 @@ from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.overrides import TorchFunctionMode
 
+from fedbucket.client.privacy.attention import multi_head_attention
 from fedbucket.client.privacy.gradients import Gradient, Product, of_convolution, of_embedding, of_linear
 from fedbucket.client.privacy.layers import refuse_decisions, refuse_uneven_draws
 from fedbucket.client.privacy.lstm import lstm
@@ -64,8 +65,10 @@ class Taps(TorchFunctionMode):
             functional.embedding: self._embedding,
             functional.cross_entropy: _cross_entropy,
             functional.one_hot: _one_hot,
+            functional.multi_head_attention_forward: partial(multi_head_attention, self),
             torch.lstm: partial(lstm, self),
         }
+        self._versions: dict[str, int] = {}
         self.seen: dict[str, Tensor] = {}
         self.layers: dict[str, Layer] = {}
         self.calls: Counter[str] = Counter()
@@ -91,26 +94,39 @@ class Taps(TorchFunctionMode):
 
     def tap(self, output: Tensor, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any) -> Tensor:
         """Return the output of a layer with its tap, and note what the layer saw; `gradient` is that of `Layer`."""
+        zeros = self._note(output, weight, bias, seen, gradient)
+        return output if zeros is None else output + zeros
+
+    def _note(self, output: Tensor, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any) -> Tensor | None:
+        """Note a layer's call, and return its tap if it has one."""
         if (name := self._names.get(id(weight))) is None:
-            return output
-        self.seen[name] = seen
+            return None
+        self.saw(weight, seen)
         self.layers[name] = Layer(self._names.get(id(bias)), output.shape, gradient)
         self.calls.update(used for used in (name, self.layers[name].bias) if used)
-        if (zeros := self._zeros.get(name)) is None:
-            return output
-        if zeros.shape != output.shape:
+        if (zeros := self._zeros.get(name)) is not None and zeros.shape != output.shape:
             self.calls[name] += 1  # as wrong as a second call
-            return output
-        return output + zeros
+            return None
+        return zeros
 
     def saw(self, weight: Tensor, seen: Tensor) -> None:
-        """Note what a layer saw, where that is known only after its tap."""
+        """Note what a layer saw; call it after the layer's tap where that is known only then."""
         if (name := self._names.get(id(weight))) is not None:
-            self.seen[name] = seen
+            self.seen[name], self._versions[name] = seen, seen._version
+
+    def overwritten(self) -> set[str]:
+        """Return the weights whose layers saw something that the model has changed in place since."""
+        return {name for name, seen in self.seen.items() if seen._version != self._versions[name]}
 
     def linear(self, input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:  # noqa: A002 - torch's name
         """Answer for torch's function of that name."""
-        return self.tap(functional.linear(input, *self.cut(weight, bias)), weight, bias, input, of_linear)
+        if bias is None or (weight.ndim, bias.ndim) != (2, 1) or not {id(weight), id(bias)} <= self._names.keys():
+            return self.tap(functional.linear(input, *self.cut(weight, bias)), weight, bias, input, of_linear)
+        # Bias and tap are the same for all examples: added together and in place, they save two copies of the output.
+        output = input.reshape(input.shape[:-1].numel(), input.shape[-1]) @ weight.detach().T
+        zeros = self._note(output, weight, bias, input, of_linear)
+        output += bias.detach() if zeros is None else bias.detach() + zeros
+        return output if input.ndim == 2 else output.view(*input.shape[:-1], len(weight))
 
     def _conv2d(
         self,
@@ -220,5 +236,5 @@ def find_layers(
     used = list(taps.calls) if value.requires_grad else []
     others = torch.autograd.grad(value, [leaves[name] for name in used], allow_unused=True) if used else ()
     elsewhere = {name for name, other in zip(used, others, strict=True) if other is not None}
-    alone = {name for name, calls in taps.calls.items() if calls == 1} - elsewhere
+    alone = {name for name, calls in taps.calls.items() if calls == 1} - elsewhere - taps.overwritten()
     return {weight: layer for weight, layer in taps.layers.items() if {weight, layer.bias} <= alone | {None}}

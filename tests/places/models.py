@@ -47,9 +47,25 @@ class Tokens(nn.Module):
         return found
 
 
+class Encoder(nn.Module):
+    """A transformer's layer; in every second model, a row's own values say which of its tokens are padding."""
+
+    def __init__(self, draw: Random, tokens: int, width: int) -> None:
+        super().__init__()
+        self.layer = nn.TransformerEncoderLayer(width, _heads(draw, width), 9, dropout=0.0, batch_first=True)
+        self.masks = draw.choice((False, True))
+
+    def forward(self, x: Tensor) -> Tensor:
+        found: Tensor = self.layer(x, src_key_padding_mask=x[:, :, 0] > 1 if self.masks else None)
+        return found
+
+
+def _heads(draw: Random, width: int) -> int:
+    return draw.choice([heads for heads in (1, 2, 3, 5) if width % heads == 0])
+
+
 def _attention(draw: Random, tokens: int, width: int) -> nn.Module:
-    heads = draw.choice([heads for heads in (1, 2, 3, 5) if width % heads == 0])
-    return Last(nn.MultiheadAttention(width, heads, batch_first=True))
+    return Last(nn.MultiheadAttention(width, _heads(draw, width), batch_first=True))
 
 
 def _conv2d(draw: Random, tokens: int, width: int) -> nn.Module:
@@ -69,6 +85,7 @@ BODIES: Mapping[str, Callable[[Random, int, int], nn.Module]] = {
     "conv2d": _conv2d,
     "lstm": lambda draw, tokens, width: Last(nn.LSTM(width, draw.randint(2, 13), batch_first=True)),
     "attention": _attention,
+    "transformer": Encoder,
     "layer norm": lambda draw, tokens, width: nn.Sequential(nn.Linear(width, 11), nn.LayerNorm(11), nn.GELU()),
     "group norm": _group_norm,
     "embedding": lambda draw, tokens, width: Tokens(width),

@@ -17,7 +17,7 @@ from fedbucket.client.privacy.slots import Slots, enough_slots, random_slots
 from fedbucket.client.task import Task
 from fedbucket.client.training import count_correct
 from tests.places.models import BODIES
-from tests.support.clipped import clipped_gradient_sum, in_order, without
+from tests.support.clipped import clipped_gradient_sum, in_order, narrow_sums, without
 from tests.support.uneven import uneven_rounding
 
 KINDS = 4  # of rows: their places decide, not their contents
@@ -30,6 +30,7 @@ STRANGERS = (1.0, 1e30, math.nan, 1e-42)  # what the row that leaves is multipli
 CONTROL = 5.0  # in C: with slots off, one row must move a sum by more, or the search is blind on this machine
 PATIENCE = 200
 UNEVEN = 1 / 3  # the share of comparisons in which places matter, whatever the kernels do
+NARROW = 1 / 2  # the share in which gradients are added in float32, as those of large models are
 CONTROLLED = 64  # the micro-batch of the control, at which places matter on most processors
 
 
@@ -55,7 +56,7 @@ def search(seed: int, device: str = "cpu") -> Iterator[Compared]:
     draw = Random(seed)
     while True:
         for layer in BODIES:
-            with uneven_rounding(draw.random() < UNEVEN):
+            with uneven_rounding(draw.random() < UNEVEN), narrow_sums(draw.random() < NARROW):
                 compared = compare(draw, layer, device)
             yield compared
 

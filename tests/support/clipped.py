@@ -1,11 +1,25 @@
 """The clipped sum of a whole batch, in one call."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import numpy as np
+import pytest
 from torch import Tensor, nn
 
+from fedbucket.client.privacy import narrow
 from fedbucket.client.privacy.example_level import ClippedGradients, ClippedSum
 from fedbucket.client.privacy.slots import HOLE, Slots, enough_slots
 from fedbucket.client.privacy.taps import Loss
+
+
+@contextmanager
+def narrow_sums(wanted: bool = True) -> Iterator[None]:
+    """Let small models take the way of large ones, in float32, if that is `wanted`."""
+    with pytest.MonkeyPatch.context() as patch:
+        if wanted:
+            patch.setattr(narrow, "_WEIGHTS", (1, narrow._WEIGHTS[1]))
+        yield
 
 
 def in_order(rows: int, declared: int | None = None) -> Slots:

@@ -13,7 +13,7 @@ from fedbucket.client.privacy.slots import random_slots
 from fedbucket.client.privacy.taps import find_layers
 from fedbucket.exchange.errors import TaskError
 from tests.cases.count import right_answers
-from tests.support.clipped import clipped_gradient_sum, in_order, without
+from tests.support.clipped import clipped_gradient_sum, in_order, narrow_sums, without
 
 
 class Tied(nn.Module):
@@ -57,6 +57,24 @@ class Attention(nn.Module):
     def forward(self, x):
         rows = x.reshape(len(x), 2, 3)
         return self.head(self.attention(rows, rows, rows, need_weights=False)[0].flatten(1))
+
+
+class InPlace(nn.Module):
+    """Overwrites what two layers have seen, of which torch keeps copies, and an output that has no gradient."""
+
+    def __init__(self):
+        super().__init__()
+        self.attention = nn.MultiheadAttention(3, 1, batch_first=True)
+        self.across, self.head = nn.Linear(2, 2), nn.Linear(12, 12)
+
+    def forward(self, x):
+        rows = torch.cat([x, x.sin()]).reshape(2, 2, 3)
+        rows += self.attention(rows, rows, rows, need_weights=False)[0]
+        rows += self.across(rows.mT).mT
+        with torch.no_grad():
+            guess = self.head(rows.reshape(1, 12))
+        guess += rows.reshape(1, 12)
+        return self.head(guess)
 
 
 class Product(torch.autograd.Function):
@@ -209,7 +227,8 @@ MODELS = {
     ),
     "an LSTM without biases": (lambda: Recurrent(nn.LSTM, bias=False), recurrent("l0")),
     "an LSTM with a projection": (lambda: Recurrent(nn.LSTM, proj_size=2), recurrent("l0")),
-    "attention": (Attention, {"head.weight"}),
+    "attention": (Attention, {"attention.in_proj_weight", "attention.out_proj.weight", "head.weight"}),
+    "changes in place": (InPlace, {"attention.in_proj_weight", "attention.out_proj.weight"}),
     "a weight with a hidden use": (Hidden, set()),
     "a shared bias": (SharedBias, set()),
     "no layer, a function": (Keywords, {"weight"}),
@@ -266,6 +285,17 @@ def test_the_sum_is_that_of_examples_taken_one_by_one(generator, name, clip_norm
     for parameter, total in found.items():
         assert total.dtype == torch.float64
         torch.testing.assert_close(total, expected[parameter], rtol=1e-5, atol=1e-6)
+
+
+@pytest.mark.filterwarnings("ignore:LSTM with projections is not supported with oneDNN")
+@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("clip_norm", [0.2, 1e6])
+def test_in_float32_the_sum_is_the_same_but_for_the_slack(generator, name, clip_norm):
+    torch.manual_seed(1)
+    model, (x, y) = MODELS[name][0](), batch(generator, 20)
+    with narrow_sums():
+        found = clipped_gradient_sum(model, functional.cross_entropy, x, y, clip_norm).tensors
+    torch.testing.assert_close(found, one_by_one(model, x, y, clip_norm), rtol=1e-4, atol=2e-5)
 
 
 LOSSES = {
