@@ -61,7 +61,7 @@ def data(source, split):
 def fedbucket(name: str, folder: Path, options: Sequence[str] = ()) -> dict[str, Any]:
     """Run the federation by `fedbucket run`, with these options, and return what it says of itself."""
     training = TRAININGS[name]
-    _write(name, training, folder / name)
+    write_federation(name, training, folder / name)
     command = [str(Path(sys.executable).with_name("fedbucket")), "run", str(folder / name / "federation.toml")]
     _, taken = _follow([*command, *options, "--no-baselines", "--out", str(folder / "run")])
     summary = json.loads((folder / "run/summary.json").read_text())
@@ -76,7 +76,8 @@ def fedbucket(name: str, folder: Path, options: Sequence[str] = ()) -> dict[str,
     }
 
 
-def _write(name: str, training: Training, folder: Path) -> None:
+def write_federation(name: str, training: Training, folder: Path) -> None:
+    """Write the settings, the task and the data of a training into a new folder."""
     (folder / "clients").mkdir(parents=True)
     (folder / "task.py").write_text(_TASK.format(root=str(ROOT), name=name))
     batch = f"batch_size = {training.batch}\n" if training.batch else ""
@@ -142,13 +143,14 @@ def _shared(process: int) -> float:
     return sum(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
 
 
-def _follow(command: Sequence[str]) -> tuple[str, dict[str, float]]:
+def _follow(command: Sequence[str], watched: bool = True) -> tuple[str, dict[str, float]]:
     """Run a command, and return what it says and what it takes: its seconds, processor seconds, memory and disk."""
     with TemporaryFile() as out:  # and no pipe, which Flower's actors keep open after its end
         before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
         process = subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, cwd=ROOT)
         watch = Watch(process.pid)
-        watch.start()
+        if watched:
+            watch.start()
         process.wait()
         total = time.perf_counter() - began
         with suppress(ChildProcessError):  # what it has started may end after it
@@ -174,7 +176,8 @@ def measure(name: str, system: str, cache_folder: Path) -> dict[str, Any]:
     """Return the row of one run, in a process of its own."""
     python = _PEERS[system](cache_folder) if system in _PEERS else Path(sys.executable)
     script = [f"benchmarks.{system}_simulation"] if system in _PEERS else ["benchmarks.real_models", "--worker", system]
-    said, taken = _follow([str(python), "-W", "ignore", "-m", *script, "--task", name])
+    watched = not system.startswith("fedbucket")  # `fedbucket` watches its command itself, and each look takes time
+    said, taken = _follow([str(python), "-W", "ignore", "-m", *script, "--task", name], watched)
     found: dict[str, Any] = json.loads(next(line for line in said.splitlines() if '"round_s"' in line))
     return taken | found
 
