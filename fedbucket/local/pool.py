@@ -129,10 +129,13 @@ class Pool:
             self._executor.shutdown()
             return
         workers = list((self._executor._processes or {}).values())  # from Python 3.14 on: terminate_workers()
+        manager: Any = self._executor._executor_manager_thread
         with uninterrupted():  # or a second Ctrl-C, while workers end, would leave some behind
             self._executor.shutdown(wait=False, cancel_futures=True)
             for worker in workers:  # nobody waits for a training whose result is not needed
                 worker.terminate()
+            if manager is not None:  # or Python, as it ends, may write to a pipe that this thread is just closing
+                manager.join(timeout=5)
 
     def _begin(self) -> ProcessPoolExecutor:
         with _ready_to_start():  # multiprocessing lets Ctrl-C through again once it has started its tracker
