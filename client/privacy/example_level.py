@@ -146,7 +146,8 @@ class ClippedGradients:
             with room_for(len(rows), parameters, self._layers):
                 gradients = self._gradients(parameters, seated(inputs, rows), seated(targets, rows))
                 add = narrow.add_clipped if narrow.suits(sums, gradients, target) else add_clipped
-                non_finite += add(sums, gradients, torch.from_numpy(rows != HOLE).to(inputs.device), target)
+                with torch.no_grad():  # a tensor that is no parameter may ask for a gradient, too
+                    non_finite += add(sums, gradients, torch.from_numpy(rows != HOLE).to(inputs.device), target)
             del gradients  # or two micro-batches would be in memory
             done = batch.stop
             place = {"slots": done, "non_finite": non_finite, "general": not self._layers}

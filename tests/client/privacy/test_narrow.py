@@ -71,3 +71,10 @@ def test_only_large_models_in_float32_with_a_usual_bound_pay_the_slack(
     model, x = nn.Linear(width, width, dtype=dtype), torch.ones(1, 2, width, dtype=dtype)
     found = clipped_gradient_sum(model, lambda output, _: output.sum(), x, torch.zeros(1), clip_norm).tensors
     assert math.hypot(*(each.norm() for each in found.values())) / clip_norm == pytest.approx(1 - slack, abs=1e-6)
+
+
+@pytest.mark.parametrize("width", [8, 512])
+def test_a_tensor_of_the_task_that_asks_for_a_gradient_leaves_the_sum_alone(width: int) -> None:
+    model, x, scale = nn.Linear(width, width), torch.ones(1, 2, width), torch.ones((), requires_grad=True)
+    found = clipped_gradient_sum(model, lambda output, _: (output * scale).sum(), x, torch.zeros(1), 1e4).tensors
+    assert (found["weight"].numpy() == 2).all()
