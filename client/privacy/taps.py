@@ -110,7 +110,7 @@ class Taps(TorchFunctionMode):
         return zeros
 
     def saw(self, weight: Tensor, seen: Tensor) -> None:
-        """Note what a layer saw; call it after the layer's tap where that is known only then."""
+        """Note what a layer saw. A later call replaces the note: an LSTM knows its inputs only after its tap."""
         if (name := self._names.get(id(weight))) is not None:
             self.seen[name], self._versions[name] = seen, seen._version
 

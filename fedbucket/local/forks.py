@@ -1,4 +1,4 @@
-"""Workers as forks of the run's own process, which saves two interpreters: some 45 MiB, and the time of their start."""
+"""Workers as forks of the run's own process, which saves two interpreters: some 35 MiB, and the time of their start."""
 
 import gc
 import logging

@@ -85,7 +85,7 @@ class Worker:
         load: returns the task of a path, for the agreed [table].
 
     Attributes:
-        threads: on how many a model is evaluated. All that bears on weights is computed on one.
+        threads: how many threads evaluate a model. Training takes one thread.
     """
 
     threads = 1
@@ -113,7 +113,7 @@ class Worker:
 
     @property
     def trains_itself(self) -> bool:
-        """Whether the task has a train() of its own, which no look has tried."""
+        """Whether the first client's task has its own train(), which `look` does not call."""
         return self._task(self._settings.roster[0]).trains_itself
 
     @property
