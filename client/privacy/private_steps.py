@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from fedbucket.client.checkpoints import UNSAVED, Saves
 from fedbucket.client.optimizer import LocalOptimizer
 from fedbucket.client.privacy.example_level import ClippedGradients
-from fedbucket.client.privacy.lattice import padded_sensitivity, release_tensors
+from fedbucket.client.privacy.lattice import padded_sensitivity, release
 from fedbucket.client.privacy.noise import Source
 from fedbucket.client.privacy.slots import Slots, enough_slots, random_slots
 from fedbucket.client.privacy.taps import Loss
@@ -123,14 +123,15 @@ def dp_sgd(
         drawn = uniforms(settings.declared_examples)[: len(inputs)]  # as many draws, however many examples there are
         sample = np.flatnonzero(drawn < settings.sampling_probability)
         clipped = gradients(inputs[sample], targets[sample], random_slots(len(sample), places, uniforms)).tensors
-        noised = release_tensors({name: total.cpu().numpy() for name, total in clipped.items()}, noise_sd, normals)
-        for name, parameter in parameters.items():
-            parameter.grad = torch.from_numpy(noised[name] / expected).to(parameter)
+        for name, parameter in parameters.items():  # one by one, so that no second model in float64 is held
+            noised = release(clipped.pop(name).cpu().numpy().reshape(-1), noise_sd, normals)
+            noised /= expected
+            parameter.grad = torch.from_numpy(noised).view(parameter.shape).to(parameter)
             if settings.proximal_mu:
                 parameter.grad += settings.proximal_mu * (parameter.detach() - start[name])
         optimizer.step()
+        optimizer.zero_grad()
         saves.passed(partial(snapshot, parameters, optimizer, {"steps": step + 1}))
-    optimizer.zero_grad()
     return {name: _float64(parameter) - _float64(start[name]) for name, parameter in parameters.items()}
 
 

@@ -99,18 +99,19 @@ def test_one_row_less_moves_the_sum_of_a_step_by_the_clip_norm_at_most_whatever_
     sums = []
 
     def kept(total, noise_sd, normals):
-        sums.append(total)
-        return {name: np.zeros_like(tensor) for name, tensor in total.items()}
+        sums[-1].extend(total)
+        return np.zeros_like(total)
 
-    monkeypatch.setattr(private_steps, "release_tensors", kept)
+    monkeypatch.setattr(private_steps, "release", kept)
     torch.manual_seed(2)
     moved = []
     for layer in ("layer norm", "tied weights", "linear"):
         model, x, y = hostile(Random(7), layer, 1e9)
         settings = replace(SETTINGS, clip_norm=1.0, sampling_probability=rate, declared_examples=len(x))
         for rows in (len(x), len(x) - 1):
+            sums.append([])
             run(model, x[:rows], y[:rows], settings, uniforms=np.random.default_rng(3).random)
-        moved.append(np.linalg.norm(flat(sums[-2]) - flat(sums[-1])))
+        moved.append(np.linalg.norm(np.subtract(sums[-2], sums[-1])))
     assert max(moved) <= 1
 
 
