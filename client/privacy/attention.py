@@ -37,8 +37,9 @@ def _head(parts: tuple[Tensor, ...], mask: Tensor | None, dropout: float) -> Ten
     query, key, value = parts
     if mask is not None:  # torch also looks for rows that are masked as a whole
         return functional.scaled_dot_product_attention(query, key, value, mask, dropout)
-    shares = torch.bmm(query * query.shape[2] ** -0.5, key.mT).softmax(2)
-    return torch.bmm(functional.dropout(shares, dropout), value)
+    query, key = query.squeeze(0), key.squeeze(0)  # of plain matrices, K's gradient needs no copy into K's order
+    shares = (query * query.shape[-1] ** -0.5 @ key.mT).softmax(-1)
+    return (functional.dropout(shares, dropout) @ value.squeeze(0)).view_as(value)
 
 
 def _is_usual(call: SimpleNamespace) -> bool:

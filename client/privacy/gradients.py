@@ -96,13 +96,19 @@ class Looked:
     values: Tensor
 
     def squared_norms(self) -> Tensor:
-        return _squares(self.values.flatten(1))
+        return torch.cat([_squares(self.values[some].flatten(1).double()) for some in self._slices()])
 
     def add_to(self, sums: Sums, factors: Tensor) -> None:
-        sums[self.name].index_add_(0, self.places.flatten(), (self.values * factors[:, None, None]).flatten(0, 1))
+        for some in self._slices():
+            values = self.values[some].to(torch.float64, copy=True).mul_(factors[some, None, None])
+            sums[self.name].index_add_(0, self.places[some].flatten(), values.flatten(0, 1))
 
     def blank(self, examples: Tensor) -> "Looked":
         return Looked(self.name, self.places, _blanked(self.values, examples))
+
+    def _slices(self) -> list[slice]:
+        examples = max(1, _WIDENED // self.values[0].numel())
+        return [slice(start, start + examples) for start in range(0, len(self.values), examples)]
 
 
 @dataclass(frozen=True)
@@ -155,8 +161,7 @@ def of_embedding(padding: int | None, weight: str, _: str | None, seen: Tensor, 
     if padding is not None:
         values = values.masked_fill((places == padding)[:, :, None], 0.0)
     first = (places[:, :, None] == places[:, None, :]).byte().argmax(2)  # where each place was looked up first
-    merged = torch.zeros_like(values).scatter_add_(1, first[:, :, None].expand_as(values), values)
-    return Looked(weight, places, merged.double())
+    return Looked(weight, places, torch.zeros_like(values).scatter_add_(1, first[:, :, None].expand_as(values), values))
 
 
 def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Tensor, target: float) -> int:

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedbucket.client.privacy.gradients import Dense, Gradient, Product, Sums, add_finite
+from fedbucket.client.privacy.gradients import Gradient, Product, Sums, add_finite
 
 SLACK = 2.0**-14  # 1024·u
 
@@ -44,7 +44,6 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
     """
     products = [each for each in gradients if isinstance(each, Product)]
     others = [each for each in gradients if not isinstance(each, Product)]
-    others += [Dense(each.bias, each.deltas.sum(1)) for each in products if each.bias is not None]
     factors = torch.zeros(len(present), dtype=torch.float64)
     squares = sum((each.squared_norms() for each in others), start=torch.zeros_like(factors))
     group, target = _Group(sums, products), target * (1 - SLACK)
@@ -58,14 +57,15 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
 
 
 class _Group:
-    """The gradient of one example in the weights of `products`, and the sum of some such gradients, in float32."""
+    """The gradient of one example in the parameters of `products`, and the sum of some such gradients, in float32."""
 
     def __init__(self, sums: Sums, products: Sequence[Product]) -> None:
-        self._layers = [(each.deltas.mT.unbind(), each.seen[:, None].unbind(), each.rows) for each in products]
-        self._sums = [sums[each.weight].view(each.deltas.shape[2], -1) for each in products]
-        self._rows = [-(-total.numel() // _MEASURED) for total in self._sums]
+        self._layers = [(each, each.deltas.mT.unbind(), each.seen[:, None].unbind()) for each in products]
+        self._sums = {each.weight: sums[each.weight].view(each.deltas.shape[2], -1) for each in products}
+        self._sums |= {each.bias: sums[each.bias].view(-1) for each in products if each.bias is not None}
+        self._rows = [-(-total.numel() // _MEASURED) for total in self._sums.values()]
         self._one, self._some = torch.zeros((2, sum(self._rows), _MEASURED), dtype=torch.float32, device="cpu")
-        self._formed = self._by_weight(self._one)
+        self._formed, self._added = self._by_name(self._one), self._by_name(self._some)
 
     def add(self, slot: int, square: float, target: float) -> tuple[float, float]:
         """Add one example's clipped gradient, if it is finite; return its whole squared norm, and its factor.
@@ -73,8 +73,10 @@ class _Group:
         Args:
             square: its squared norm in all other parameters.
         """
-        for (deltas, seen, rows), formed in zip(self._layers, self._formed, strict=True):
-            torch.mm(deltas[slot], rows(seen[slot])[0], out=formed)
+        for layer, deltas, seen in self._layers:
+            torch.mm(deltas[slot], layer.rows(seen[slot])[0], out=self._formed[layer.weight])
+            if layer.bias is not None:
+                torch.sum(deltas[slot], 1, out=self._formed[layer.bias])
         own, scale = self._square(), 1.0
         if isinf(own):  # perhaps only the squares overflow
             self._one /= _HUGE
@@ -87,13 +89,13 @@ class _Group:
 
     def close(self) -> None:
         """Move what was added into the sums in float64."""
-        for total, some in zip(self._sums, self._by_weight(self._some), strict=True):
+        for total, some in zip(self._sums.values(), self._added.values(), strict=True):
             np.add(total.numpy(), some.numpy(), out=total.numpy())  # torch would widen all of it first
         self._some.zero_()
 
     def _square(self) -> float:
         return float(torch.linalg.vector_norm(self._one, dim=1).double().square_().sum())
 
-    def _by_weight(self, values: Tensor) -> list[Tensor]:
-        parts = zip(values.split_with_sizes(self._rows), self._sums, strict=True)
-        return [part.view(-1)[: total.numel()].view(total.shape) for part, total in parts]
+    def _by_name(self, values: Tensor) -> dict[str, Tensor]:
+        parts = zip(self._sums.items(), values.split_with_sizes(self._rows), strict=True)
+        return {name: part.view(-1)[: total.numel()].view(total.shape) for (name, total), part in parts}
