@@ -27,11 +27,10 @@ from torch.func import vjp, vmap
 
 from fedbucket.client.checkpoints import UNSAVED, Saves
 from fedbucket.client.privacy import narrow
-from fedbucket.client.privacy.gradients import Dense, Gradient, Product, add_clipped, of_linear
+from fedbucket.client.privacy.gradients import Dense, Gradient, Product, add_clipped
 from fedbucket.client.privacy.layers import refuse_batch_statistics, refuse_unmapped
-from fedbucket.client.privacy.room import room_for
+from fedbucket.client.privacy.room import room_for, usual_micro_batch
 from fedbucket.client.privacy.slots import (
-    DEFAULT_MICRO_BATCH,
     HOLE,
     Slots,
     aligned,
@@ -51,9 +50,6 @@ _NOT_FINITE = (
     "embedding, or BCELoss on numbers outside 0 to 1"
 )
 _SLOTS = ".slots"  # in a checkpoint; no parameter's name begins with a dot
-_MOST = 1024  # slots that are computed together, unless the client asks for more
-_HELD = 2**20  # elements of these rows and of their layers' outputs: more would leave the cache
-_GRADIENTS = 2**25  # elements of their gradients, should these have to be formed as a whole
 
 
 class ClippedSum(NamedTuple):
@@ -93,8 +89,8 @@ class ClippedGradients:
         model: any module; its mode (train or eval) and its frozen parameters are respected.
         loss: loss(output, target) of a batch, called with batches of one.
         clip_norm: C > 0.
-        micro_batch: how many slots are computed at a time (`slots.micro_batches`): memory grows with it. None takes 64,
-            and up to 1024 of a small model of linear layers, for which Python takes longer than they do.
+        micro_batch: how many slots are computed at a time (`slots.micro_batches`): memory grows with it. None takes
+            `room.usual_micro_batch`.
 
     Raises:
         UnsupportedModel: a layer keeps statistics of the batch, or has no gradient of single examples.
@@ -141,13 +137,15 @@ class ClippedGradients:
             self._layers = {}
         done = begun.get("slots", 0)
         while done < len(slots):
-            batch = next(micro_batches(len(slots), self._together(parameters, inputs.shape[1:].numel()), done))
+            size = self._micro_batch or usual_micro_batch(self._model, self._layers, inputs.shape[1:].numel())
+            batch = next(micro_batches(len(slots), size, done))
             rows = kept[_SLOTS][batch].numpy()
+            present = torch.from_numpy(rows != HOLE)
             with room_for(len(rows), parameters, self._layers):
-                gradients = self._gradients(parameters, seated(inputs, rows), seated(targets, rows))
+                gradients = self._gradients(parameters, seated(inputs, rows), seated(targets, rows), present.tolist())
                 add = narrow.add_clipped if narrow.suits(sums, gradients, target) else add_clipped
                 with torch.no_grad():  # a tensor that is no parameter may ask for a gradient, too
-                    non_finite += add(sums, gradients, torch.from_numpy(rows != HOLE).to(inputs.device), target)
+                    non_finite += add(sums, gradients, present.to(inputs.device), target)
             del gradients  # or two micro-batches would be in memory
             done = batch.stop
             place = {"slots": done, "non_finite": non_finite, "general": not self._layers}
@@ -165,7 +163,7 @@ class ClippedGradients:
         if not (layers := find_layers(self._model, self._loss, parameters, x.clone(), y.clone())):
             try:
                 with room_for(1, parameters, layers):
-                    self._gradients(parameters, x, y)
+                    self._gradients(parameters, x, y, [False])
             except UnsupportedModel:
                 raise  # it says why
             except Exception:
@@ -173,38 +171,18 @@ class ClippedGradients:
                 raise
         return layers
 
-    def _together(self, parameters: dict[str, Tensor], row: int) -> int:
-        """Return how many slots to compute next: by shapes alone, or a row could move the others.
-
-        They are more than usual only where all matrices belong to linear layers, which make no more of a row than their
-        outputs. A frozen encoder, or the patches of a convolution, may be far larger.
-
-        Args:
-            row: the number of elements of an example.
-        """
-        if self._micro_batch is not None or not self._is_linear():
-            return self._micro_batch or DEFAULT_MICRO_BATCH
-        layers = self._layers or {}
-        held = row + sum(layer.shape.numel() for layer in layers.values())
-        weights = sum(parameter.numel() for parameter in parameters.values())
-        return max(DEFAULT_MICRO_BATCH, min(_MOST, _HELD // held, _GRADIENTS // weights))
-
-    def _is_linear(self) -> bool:
-        """Return whether all matrices of the model are the weights of linear layers that are tapped."""
-        linear = {name for name, layer in (self._layers or {}).items() if layer.gradient is of_linear}
-        named = (*self._model.named_parameters(), *self._model.named_buffers())
-        return bool(linear) and all(each.ndim < 2 or name in linear for name, each in named)
-
-    def _gradients(self, parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> list[Gradient | Product]:
+    def _gradients(
+        self, parameters: dict[str, Tensor], x: Tensor, y: Tensor, present: list[bool]
+    ) -> list[Gradient | Product]:
         layers = self._layers or {}
         cut = {name: parameters[name] for weight, layer in layers.items() for name in (weight, layer.bias) if name}
         free = {name: parameter for name, parameter in parameters.items() if name not in cut}
-        taps = Taps({id(parameter): name for name, parameter in cut.items()})
+        taps = Taps({id(parameter): name for name, parameter in cut.items()}, present)
         (dense, deltas), seen = self._differentiate(cut, free, taps, x, y)
         taps.seen.clear()  # `taps` refers to itself, and would keep all this until the collector comes
         if any(taps.calls[name] != 1 for name in layers):
             self._layers = {}  # the model ran otherwise than on its trial: from now on, every parameter the general way
-            return self._gradients(parameters, x, y)
+            return self._gradients(parameters, x, y, present)
         tapped = [layer.gradient(name, layer.bias, seen[name], deltas[name]) for name, layer in layers.items()]
         return [*tapped, *(Dense(name, gradient.reshape(len(x), -1)) for name, gradient in dense.items())]
 
@@ -243,8 +221,7 @@ def _of_one_example(example_loss: Any, free: dict[str, Tensor], zeros: dict[str,
 def _backward(loss: Tensor, leaves: list[Tensor]) -> tuple[Tensor, ...]:
     if not loss.requires_grad:  # the model ran otherwise than on its trial, and passed no tap
         return tuple(torch.zeros_like(leaf) for leaf in leaves)
-    # With `create_graph` torch takes formulas that `vmap` can batch. Nobody goes through that graph.
-    return torch.autograd.grad(loss, leaves, retain_graph=False, create_graph=True, materialize_grads=True)
+    return torch.autograd.grad(loss, leaves, materialize_grads=True)
 
 
 def _laid_out(parameter: Tensor) -> Tensor:

@@ -6,14 +6,14 @@ The gradient of a layer's weight follows from what the layer saw and from δ, th
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Size, Tensor, nn
 from torch.func import functional_call
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
@@ -24,6 +24,7 @@ from fedbucket.client.privacy.gradients import Gradient, Product, of_convolution
 from fedbucket.client.privacy.layers import refuse_decisions, refuse_uneven_draws
 from fedbucket.client.privacy.lstm import lstm
 from fedbucket.client.privacy.quiet import quietly
+from fedbucket.client.privacy.slotwise import affine
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +42,7 @@ class Layer:
     """
 
     bias: str | None
-    shape: torch.Size
+    shape: Size
     gradient: Callable[[str, str | None, Tensor, Tensor], Gradient | Product]
 
 
@@ -54,10 +55,10 @@ class Taps(TorchFunctionMode):
         calls: how often each weight and bias was used so.
     """
 
-    def __init__(self, names: Mapping[int, str]) -> None:
-        """Watch the parameters with these names, known by their id()."""
+    def __init__(self, names: Mapping[int, str], present: Sequence[bool] = ()) -> None:
+        """Watch the parameters with these names, known by their id(), in slots that have a row where `present`."""
         super().__init__()
-        self._names = names
+        self._names, self._present = names, present
         self._zeros: Mapping[str, Tensor] = {}
         self._answers: dict[Callable[..., Any], Callable[..., Any]] = {
             functional.linear: self.linear,
@@ -65,6 +66,8 @@ class Taps(TorchFunctionMode):
             functional.embedding: self._embedding,
             functional.cross_entropy: _cross_entropy,
             functional.one_hot: _one_hot,
+            functional.mish: _mish,
+            torch._weight_norm: _weight_norm,
             functional.multi_head_attention_forward: partial(multi_head_attention, self),
             torch.lstm: partial(lstm, self),
         }
@@ -94,17 +97,17 @@ class Taps(TorchFunctionMode):
 
     def tap(self, output: Tensor, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any) -> Tensor:
         """Return the output of a layer with its tap, and note what the layer saw; `gradient` is that of `Layer`."""
-        zeros = self._note(output, weight, bias, seen, gradient)
+        zeros = self._note(output.shape, weight, bias, seen, gradient)
         return output if zeros is None else output + zeros
 
-    def _note(self, output: Tensor, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any) -> Tensor | None:
+    def _note(self, shape: Size, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any) -> Tensor | None:
         """Note a layer's call, and return its tap if it has one."""
         if (name := self._names.get(id(weight))) is None:
             return None
         self.saw(weight, seen)
-        self.layers[name] = Layer(self._names.get(id(bias)), output.shape, gradient)
+        self.layers[name] = Layer(self._names.get(id(bias)), shape, gradient)
         self.calls.update(used for used in (name, self.layers[name].bias) if used)
-        if (zeros := self._zeros.get(name)) is not None and zeros.shape != output.shape:
+        if (zeros := self._zeros.get(name)) is not None and zeros.shape != shape:
             self.calls[name] += 1  # as wrong as a second call
             return None
         return zeros
@@ -123,9 +126,10 @@ class Taps(TorchFunctionMode):
         if bias is None or (weight.ndim, bias.ndim) != (2, 1) or not {id(weight), id(bias)} <= self._names.keys():
             return self.tap(functional.linear(input, *self.cut(weight, bias)), weight, bias, input, of_linear)
         # Bias and tap are the same for all examples: added together and in place, they save two copies of the output.
-        output = input.reshape(input.shape[:-1].numel(), input.shape[-1]) @ weight.detach().T
-        zeros = self._note(output, weight, bias, input, of_linear)
-        output += bias.detach() if zeros is None else bias.detach() + zeros
+        vectors = input.reshape(input.shape[:-1].numel(), input.shape[-1])
+        zeros = self._note(Size((len(vectors), len(weight))), weight, bias, input, of_linear)
+        offset = bias.detach() if zeros is None else bias.detach() + zeros
+        output = affine(vectors, weight.detach().T, offset, self._present)
         return output if input.ndim == 2 else output.view(*input.shape[:-1], len(weight))
 
     def _conv2d(
@@ -175,6 +179,16 @@ def _one_hot(tensor: Tensor, num_classes: int = -1) -> Tensor:
     if num_classes < 0:  # their number would depend on the example, which is refused
         return functional.one_hot(tensor)
     return (tensor[..., None] == torch.arange(num_classes, device=tensor.device)).long()  # torch's own looks at values
+
+
+def _mish(x: Tensor, inplace: bool = False) -> Tensor:
+    found: Tensor = x.clone() if inplace else x
+    found = found * functional.softplus(found).tanh()  # `vmap` cannot batch the way back through torch's own
+    return x.copy_(found) if inplace else found
+
+
+def _weight_norm(v: Tensor, g: Tensor, dim: int = 0) -> Tensor:
+    return v * (g / torch.norm_except_dim(v, 2, dim))  # `vmap` cannot batch the way back through torch's own
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from torch import Tensor, nn
 
-from fedbucket.client.privacy import narrow
+from fedbucket.client.privacy import narrow, slotwise
 from fedbucket.client.privacy.example_level import ClippedGradients, ClippedSum
 from fedbucket.client.privacy.slots import HOLE, Slots, enough_slots
 from fedbucket.client.privacy.taps import Loss
@@ -19,6 +19,15 @@ def narrow_sums(wanted: bool = True) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if wanted:
             patch.setattr(narrow, "_WEIGHTS", (1, narrow._WEIGHTS[1]))
+        yield
+
+
+@contextmanager
+def slot_by_slot(wanted: bool = True) -> Iterator[None]:
+    """Let linear layers of any size be computed slot by slot, if that is `wanted`."""
+    with pytest.MonkeyPatch.context() as patch:
+        if wanted:
+            patch.setattr(slotwise, "_pays", lambda *_: True)
         yield
 
 

@@ -13,7 +13,7 @@ from fedbucket.client.privacy.slots import random_slots
 from fedbucket.client.privacy.taps import find_layers
 from fedbucket.exchange.errors import TaskError
 from tests.cases.count import right_answers
-from tests.support.clipped import clipped_gradient_sum, in_order, narrow_sums, without
+from tests.support.clipped import clipped_gradient_sum, in_order, narrow_sums, slot_by_slot, without
 
 
 class Tied(nn.Module):
@@ -215,6 +215,7 @@ MODELS = {
     "a convolution of one image": (lambda: nn.Sequential(nn.Unflatten(1, (1, 2, 3)), Single()), set()),
     "a convolution with padding by name": (lambda: convolution(3, 3, padding="same"), set()),
     "no linear layer": (lambda: nn.Sequential(nn.Unflatten(1, (1, 6)), nn.Conv1d(1, 3, 6), nn.Flatten()), set()),
+    "smooth activations": (lambda: nn.Sequential(nn.Linear(6, 3), nn.Mish(True), nn.SiLU(), nn.Mish()), {"0.weight"}),
     "a tied weight": (Tied, set()),
     "a layer used twice": (Twice, {"head.weight"}),
     "a layer on several rows": (Sequence, {"rows.weight", "head.weight"}),
@@ -290,11 +291,12 @@ def test_the_sum_is_that_of_examples_taken_one_by_one(generator, name, clip_norm
 @pytest.mark.filterwarnings("ignore:LSTM with projections is not supported with oneDNN")
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("clip_norm", [0.2, 1e6])
-def test_in_float32_the_sum_is_the_same_but_for_the_slack(generator, name, clip_norm):
+def test_in_float32_and_slot_by_slot_the_sum_is_the_same_but_for_the_slack(generator, name, clip_norm):
     torch.manual_seed(1)
     model, (x, y) = MODELS[name][0](), batch(generator, 20)
-    with narrow_sums():
-        found = clipped_gradient_sum(model, functional.cross_entropy, x, y, clip_norm).tensors
+    slots = random_slots(20, 32, generator.random)
+    with narrow_sums(), slot_by_slot():
+        found = clipped_gradient_sum(model, functional.cross_entropy, x, y, clip_norm, slots=slots).tensors
     torch.testing.assert_close(found, one_by_one(model, x, y, clip_norm), rtol=1e-4, atol=2e-5)
 
 
@@ -388,8 +390,10 @@ def test_no_more_than_a_micro_batch_is_computed_at_a_time(generator):
     [
         ([nn.Linear(6, 3)], 1),
         ([nn.Linear(6, 8192), nn.Linear(8192, 3)], 2),  # outputs that fill the cache
-        ([nn.Unflatten(1, (1, 2, 3)), nn.Conv2d(1, 3, 2), nn.Flatten()], 3),  # patches of any size
-        ([nn.Linear(6, 500), nn.Linear(500, 700), nn.Linear(700, 3)], 3),  # more weights than outputs
+        ([nn.Unflatten(1, (1, 2, 3)), nn.Conv2d(1, 3, 2), nn.Flatten()], 2),  # patches of any size
+        ([nn.Linear(6, 500), nn.Linear(500, 700), nn.Linear(700, 3)], 2),  # more weights than outputs
+        ([nn.Linear(6, 1500), nn.Linear(1500, 1500)], 3),  # and far more
+        ([nn.Linear(6, 600), nn.Unflatten(1, (600, 1)), nn.Linear(1, 32), nn.Flatten()], 3),  # a long sequence
         ([nn.Linear(6, 6).requires_grad_(False), nn.Linear(6, 3)], 3),  # whatever a frozen part makes of a row
     ],
 )
