@@ -196,7 +196,7 @@ class ClippedGradients:
                 loss = self._loss(output, y.unsqueeze(0))
             if not loss.requires_grad and all(taps.calls[name] == 1 for name in zeros):
                 raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")
-            return loss, taps.seen
+            return loss, taps
 
         zeros = {weight: cut[weight].new_zeros(layer.shape) for weight, layer in (self._layers or {}).items()}
         return vmap(partial(_of_one_example, example_loss, free, zeros), randomness="different")(x, y)
@@ -210,18 +210,18 @@ def _of_one_example(example_loss: Any, free: dict[str, Tensor], zeros: dict[str,
     """
 
     def there_and_back(*inputs: dict[str, Tensor]) -> Any:
-        loss, seen = example_loss(*inputs, x.clone(), y.clone())  # a task may change them in place
+        loss, taps = example_loss(*inputs, x.clone(), y.clone())  # a task may change them in place
         leaves = [leaf for some in inputs for leaf in some.values()]
-        gradients = iter(_backward(loss.sum(), leaves))
-        return loss, ([{name: next(gradients) for name in some} for some in inputs], seen)
+        gradients = iter(_backward(loss.sum(), leaves, taps.needs_graph))
+        return loss, ([{name: next(gradients) for name in some} for some in inputs], taps.seen)
 
     return vjp(there_and_back, free, zeros, has_aux=True)[-1]
 
 
-def _backward(loss: Tensor, leaves: list[Tensor]) -> tuple[Tensor, ...]:
+def _backward(loss: Tensor, leaves: list[Tensor], create_graph: bool) -> tuple[Tensor, ...]:
     if not loss.requires_grad:  # the model ran otherwise than on its trial, and passed no tap
         return tuple(torch.zeros_like(leaf) for leaf in leaves)
-    return torch.autograd.grad(loss, leaves, materialize_grads=True)
+    return torch.autograd.grad(loss, leaves, retain_graph=False, create_graph=create_graph, materialize_grads=True)
 
 
 def _laid_out(parameter: Tensor) -> Tensor:

@@ -42,8 +42,7 @@ def _binary_cross_entropy(output: Tensor, target: Tensor, **options: Any) -> Ten
 
 def _embedding(places: Tensor, weight: Tensor, **options: Any) -> Tensor:
     within = places.clamp(0, len(weight) - 1)
-    beyond = torch.where(within == places, -0.0, torch.nan)[..., None]  # adding −0 changes no bit
-    return functional.embedding(within, weight, **options).add_(beyond.to(weight.dtype))
+    return functional.embedding(within, weight, **options).masked_fill((within != places)[..., None], torch.nan)
 
 
 _ANSWERS: dict[Callable[..., Any], Callable[..., Any]] = {

@@ -45,6 +45,7 @@ def _is_plain_batch(vectors: Tensor) -> bool:
         vectors.is_cpu
         and vectors.dtype == torch.float32
         and not torch.is_autocast_enabled("cpu")
+        and torch.autograd.forward_ad._current_level < 0
         and _functorch.maybe_current_level() == _VJP
         and _functorch.maybe_get_level(_unwrapped(vectors)) == _VMAP
     )
@@ -71,7 +72,7 @@ class _Affine(_SingleLevelFunction):
 def _slot_by_slot(batch: Tensor, matrix: Tensor, offset: Tensor | None, present: Sequence[bool]) -> Tensor:
     """Return `batch @ matrix + offset`, shape (slots, T, out), in which every hole has the result of the first hole.
 
-    Zeros would not do: the model was tried on a hole, and may fail on other values, which would tell of a missing row.
+    A hole thus keeps the values that the model was tried on, unless dropout makes holes differ.
     """
     found, hole = batch.new_empty((*batch.shape[:2], matrix.shape[1])), None
     for vectors, output, has_row in zip(batch, found, present, strict=True):

@@ -30,6 +30,8 @@ log = logging.getLogger(__name__)
 
 Loss = Callable[[Any, Tensor], Tensor]
 
+_NEED_GRAPH = {"group_norm", "mish", "_weight_norm", "cumprod"}
+
 
 @dataclass(frozen=True)
 class Layer:
@@ -53,6 +55,7 @@ class Taps(TorchFunctionMode):
         seen: by weight, what its layer saw.
         layers: by weight.
         calls: how often each weight and bias was used so.
+        needs_graph: whether a function was called whose way back `vmap` can batch only with `create_graph`.
     """
 
     def __init__(self, names: Mapping[int, str], present: Sequence[bool] = ()) -> None:
@@ -66,8 +69,6 @@ class Taps(TorchFunctionMode):
             functional.embedding: self._embedding,
             functional.cross_entropy: _cross_entropy,
             functional.one_hot: _one_hot,
-            functional.mish: _mish,
-            torch._weight_norm: _weight_norm,
             functional.multi_head_attention_forward: partial(multi_head_attention, self),
             torch.lstm: partial(lstm, self),
         }
@@ -75,6 +76,7 @@ class Taps(TorchFunctionMode):
         self.seen: dict[str, Tensor] = {}
         self.layers: dict[str, Layer] = {}
         self.calls: Counter[str] = Counter()
+        self.needs_graph = False
 
     def adding(self, zeros: Mapping[str, Tensor]) -> "Taps":
         """Return self, set to add `zeros[weight]` to the output of each weight's layer."""
@@ -86,6 +88,7 @@ class Taps(TorchFunctionMode):
     ) -> Any:
         """Handle one call of a torch function; raises UnsupportedModel for one that no proof covers."""
         refuse_uneven_draws(function, args, kwargs or {})
+        self.needs_graph |= getattr(function, "__name__", "") in _NEED_GRAPH
         answer: Callable[..., Any] = self._answers.get(function) or function
         return answer(*args, **(kwargs or {}))
 
@@ -179,16 +182,6 @@ def _one_hot(tensor: Tensor, num_classes: int = -1) -> Tensor:
     if num_classes < 0:  # their number would depend on the example, which is refused
         return functional.one_hot(tensor)
     return (tensor[..., None] == torch.arange(num_classes, device=tensor.device)).long()  # torch's own looks at values
-
-
-def _mish(x: Tensor, inplace: bool = False) -> Tensor:
-    found: Tensor = x.clone() if inplace else x
-    found = found * functional.softplus(found).tanh()  # `vmap` cannot batch the way back through torch's own
-    return x.copy_(found) if inplace else found
-
-
-def _weight_norm(v: Tensor, g: Tensor, dim: int = 0) -> Tensor:
-    return v * (g / torch.norm_except_dim(v, 2, dim))  # `vmap` cannot batch the way back through torch's own
 
 
 @contextmanager

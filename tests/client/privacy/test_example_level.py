@@ -177,6 +177,11 @@ def convolution(channels, kernel, **options):
     return nn.Sequential(nn.Unflatten(1, (1, 2, 3)), layer, nn.Flatten())
 
 
+class ChannelsLast(nn.GroupNorm):
+    def forward(self, x):
+        return super().forward(x.view(-1, 2, 2, 4).permute(0, 3, 1, 2)).flatten(1)
+
+
 def frozen():
     model = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
     model[0].requires_grad_(False)
@@ -216,6 +221,7 @@ MODELS = {
     "a convolution with padding by name": (lambda: convolution(3, 3, padding="same"), set()),
     "no linear layer": (lambda: nn.Sequential(nn.Unflatten(1, (1, 6)), nn.Conv1d(1, 3, 6), nn.Flatten()), set()),
     "smooth activations": (lambda: nn.Sequential(nn.Linear(6, 3), nn.Mish(True), nn.SiLU(), nn.Mish()), {"0.weight"}),
+    "a norm with channels last": (lambda: nn.Sequential(nn.Linear(6, 16), ChannelsLast(2, 4)), {"0.weight"}),
     "a tied weight": (Tied, set()),
     "a layer used twice": (Twice, {"head.weight"}),
     "a layer on several rows": (Sequence, {"rows.weight", "head.weight"}),
