@@ -16,6 +16,7 @@ from fedbucket.client.task import Task
 from fedbucket.exchange.errors import TaskError
 
 _FEW, _MANY = 8, 1024  # examples that are tried
+_COLUMNS = 50  # more are rather the words of a text, for a model that takes long over a hundred rows
 _HEAD = 2**20  # bytes, in which a table with rows has a second line
 _TABLES = {".csv", ".tsv", ".txt"}
 
@@ -55,8 +56,8 @@ def misfit(task: Task, module: Module, dataset: Dataset[Any], device: str, faile
     try:
         with torch.no_grad():
             output = module(inputs.to(device))
-            if known is not None and known[0].dtype in (torch.int32, torch.int64):
-                module(_extremes(known[0]).to(device))  # private training raises no error at an index beyond its table
+            if known is not None and (rows := _extremes(known[0])) is not None:
+                module(rows.to(device))  # private training raises no error at an index beyond its table
     except Exception as error:  # noqa: BLE001 - whatever the task's model raises
         return f"{task.path}: {_unfit_inputs(inputs.to(device), module)}: {type(error).__name__}: {error}"
     if task.has_own_loss:
@@ -73,9 +74,15 @@ def misfit(task: Task, module: Module, dataset: Dataset[Any], device: str, faile
     return f"{task.path}: {told}" if told else None
 
 
-def _extremes(inputs: Tensor) -> Tensor:
-    """Return the examples with the least and the largest of all values: shape (2, …)."""
-    return inputs[torch.stack([inputs.argmin(), inputs.argmax()]) // inputs[0].numel()]
+def _extremes(inputs: Tensor) -> Tensor | None:
+    """Return the examples with the least and the largest of what may be indices: shape (examples, …); None for none.
+
+    Each column of a table may have an embedding of its own, and codes may stand as floats among other numbers.
+    """
+    whole = inputs.dtype in (torch.int32, torch.int64)
+    if (whole or inputs.is_floating_point()) and inputs.ndim == 2 and inputs.shape[1] <= _COLUMNS:
+        return inputs[torch.cat([torch.unique(inputs.argmin(0)), torch.unique(inputs.argmax(0))])]
+    return inputs[torch.stack([inputs.argmin(), inputs.argmax()]) // inputs[0].numel()] if whole else None
 
 
 def _no_probabilities(task: Task, output: Tensor, targets: Tensor) -> str | None:

@@ -302,13 +302,28 @@ def model():
 def data(source, split):
     return torch.utils.data.TensorDataset(torch.arange(50), torch.arange(50) % 3) if split == "train" else None
 """
+SECOND_TABLE = """
+class Tables(torch.nn.ModuleList):
+    def forward(self, x):
+        return self[0](x[:, 0].long()) + self[1](x[:, 1].long())
+
+def model():
+    return Tables([torch.nn.Embedding(50, 3), torch.nn.Embedding(1, 3)])
+
+def data(source, split):
+    x = torch.stack([torch.arange(50.0), torch.arange(50) == 20], 1)
+    return torch.utils.data.TensorDataset(x, torch.arange(50) % 3) if split == "train" else None
+"""
 LOGITS = """
 def loss(output, target):
     return torch.nn.BCELoss()(output[:, 0] - 100, (target > 0).float())
 """
 
 
-@pytest.mark.parametrize(("more", "told"), [(SMALL_TABLE, "index out of range"), (LOGITS, "take BCEWithLogitsLoss")])
+@pytest.mark.parametrize(
+    ("more", "told"),
+    [(SMALL_TABLE, "index out of range"), (SECOND_TABLE, "index out of range"), (LOGITS, "take BCEWithLogitsLoss")],
+)
 def test_mistakes_that_private_training_passes_over_are_told_before_it_begins(tmp_path: Path, more: str, told: str):
     write_task(tmp_path, more)
     write_data(tmp_path / "own.npz", examples=EXAMPLES)
