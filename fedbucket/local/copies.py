@@ -72,15 +72,14 @@ class Copies(OneProcess):
     def work(self) -> None:
         jobs, self._jobs = self._jobs, []
         self._run.created.clear()
-        if jobs and self._seconds is None and self._worker.trains_itself:  # it may ask for threads
-            self._do([jobs.pop(0)])
         is_little = len(jobs) * (self._seconds or _WORTH) < _WORTH
-        if is_little or not self._worker.has_one_thread:  # a copy would wait for ever for this process's threads
+        if is_little or not self._worker.has_one_thread:  # the task's threads take the cores
             self._do(jobs)
             return
         places = {client: place for place, client in enumerate({arguments[0]: None for _, arguments in jobs})}
         parts = [[job for job in jobs if places[job[1][0]] % self._parts == part] for part in range(self._parts)]
         copies: list[_Copy] = []
+        self._worker.end_threads()
         try:
             with forking():
                 copies.extend(_Copy(self._worker, self._run, part) for part in parts[1:] if part)

@@ -1,5 +1,6 @@
 """What runs in worker processes: everything that needs torch."""
 
+import ctypes
 import logging
 import os
 import time
@@ -112,14 +113,14 @@ class Worker:
         self._clients = {name: self._client(client) for name, client in federation.clients.items()}
 
     @property
-    def trains_itself(self) -> bool:
-        """Whether the first client's task has its own train(), which `look` does not call."""
-        return self._task(self._settings.roster[0]).trains_itself
-
-    @property
     def has_one_thread(self) -> bool:
         """Whether torch still trains on one thread: a task may ask for more."""
         return torch.get_num_threads() == 1
+
+    def end_threads(self) -> None:
+        """End torch's idle threads, which come back at need. A fork lacks them, and would wait for them for ever."""
+        if pause := getattr(ctypes.CDLL(torch._C.__file__), "omp_pause_resource_all", None):
+            pause(1)  # omp_pause_soft, of OpenMP 5.0
 
     def attempt(self, method: str, *arguments: Any) -> Outcome:
         """Call one of the methods below and say what came of it."""

@@ -27,9 +27,11 @@ main()
 THREADS = """
 def train(model, source, round_):
     torch.set_num_threads(2)
-    assert not __import__("multiprocessing").parent_process(), "a copy would hang"
+    torch.ones(2**20).sin()
+    torch.set_num_threads(1)
     next(model.parameters()).data += 0.1
 """
+DIES_AS_IT_SENDS = "import os, sys; sys.modules['fedbucket.local.copies'].open = lambda *_, **__: os._exit(1)"
 ONLY_IN_COPIES = "    if __import__('multiprocessing').parent_process() and not Path({mark!r}).exists():\n"
 
 
@@ -66,8 +68,8 @@ def in_copies(clinic: Path, mark: Path, statement: str) -> None:
 
 @pytest.mark.parametrize(
     "statement",
-    ["pass", "__import__('os')._exit(1)", "__import__('multiprocessing').Process().start()"],
-    ids=["sound", "one dies", "one starts a process"],
+    ["pass", "__import__('os')._exit(1)", DIES_AS_IT_SENDS, "__import__('multiprocessing').Process().start()"],
+    ids=["sound", "one dies", "one dies as it sends", "one starts a process"],
 )
 def test_copies_make_the_model_of_one_process(clinic: Path, tmp_path: Path, statement: str) -> None:
     in_copies(clinic, mark := tmp_path / "trained", statement)
@@ -110,11 +112,14 @@ def test_no_copy_outlives_a_process_that_is_killed(clinic: Path, tmp_path: Path)
 
 
 @pytest.mark.lengthy
-def test_a_task_that_asks_for_threads_is_not_trained_in_copies(clinic: Path) -> None:
+def test_a_task_that_asks_for_threads_hangs_no_copy(clinic: Path) -> None:
     with (clinic / "task.py").open("a") as task:
         task.write(THREADS)
     with simulation(clinic) as process:
-        said = process.communicate(timeout=PATIENCE)[1]
+        try:
+            said = process.communicate(timeout=PATIENCE)[1]
+        finally:
+            process.kill()
     assert process.returncode == 0, said
 
 
