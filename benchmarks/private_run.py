@@ -2,8 +2,9 @@
 
     python -m benchmarks.private_run --json OUT
 
-Five clients with 2,000 rows each train for ten rounds, one epoch a round. With DP-SGD an epoch has four steps, as in
-the examples, or ten: each step draws noise for every weight. Whole commands are timed, in turn; medians are reported.
+Five clients with 2,000 rows each train for ten rounds, one epoch a round. An epoch has four steps, as in the examples,
+or ten: each private step draws noise for every weight. Whole commands are timed, in turn, with and without the
+baselines that a run trains at its end. Medians are reported.
 """
 
 import os
@@ -12,6 +13,7 @@ import subprocess
 import sys
 import time
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -22,16 +24,16 @@ from benchmarks.real_models import write_federation
 from benchmarks.real_tasks import TRAININGS
 
 MODELS = {"650 weights": "clients-1000", "74 thousand weights": "table-74k"}
-STEPS = (None, 4, 10)  # of DP-SGD in a round; None is without privacy
+STEPS = (4, 10)  # in a round
 _GUARANTEE = 'unit = "example"\nadjacency = "add-or-remove"\nepsilon = 4.0\ndelta = 1e-5\n'
 
 
-def seconds(task: str, steps: int | None, folder: Path) -> float:
+def seconds(task: str, steps: int, folder: Path, *, private: bool, baselines: bool) -> float:
     """Return how long `fedbucket run` takes with the model of a task."""
-    training = replace(TRAININGS[task], clients=5, rows=2000, rounds=10, batch=None if steps else 100)
+    training = replace(TRAININGS[task], clients=5, rows=2000, rounds=10, batch=None if private else 2000 // steps)
     write_federation(task, training, folder)
     settings = folder / "federation.toml"
-    if steps:
+    if private:
         privacy = f'"dp-sgd"\n{_GUARANTEE}clip_norm = 1.0\nsampling_probability = {1 / steps}'
         settings.write_text(settings.read_text().replace('"none"', privacy))
         for client in folder.glob("clients/*.toml"):
@@ -39,7 +41,15 @@ def seconds(task: str, steps: int | None, folder: Path) -> float:
                 client.read_text().replace('"none"', '"dp-sgd"') + f"max_epsilon = 4.0\n[budget]\n{_GUARANTEE}"
             )
     began = time.perf_counter()
-    command = [sys.executable, "-m", "fedbucket", "run", settings.name, "--no-baselines", "--json"]
+    command = [
+        sys.executable,
+        "-m",
+        "fedbucket",
+        "run",
+        settings.name,
+        "--json",
+        *([] if baselines else ["--no-baselines"]),
+    ]
     subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)
     return time.perf_counter() - began
 
@@ -50,14 +60,14 @@ def seconds(task: str, steps: int | None, folder: Path) -> float:
 def main(repeats: int, out: Path | None) -> None:
     """Compare them."""
     rows = []
-    for model, task in MODELS.items():
-        runs: dict[int | None, list[float]] = {steps: [] for steps in STEPS}
-        for steps in STEPS * repeats:
+    for (model, task), steps, baselines in product(MODELS.items(), STEPS, (False, True)):
+        runs: dict[bool, list[float]] = {False: [], True: []}
+        for private in (False, True) * repeats:
             with TemporaryDirectory() as folder:
-                runs[steps].append(seconds(task, steps, Path(folder)))
-        for steps in STEPS:
-            total, plain = statistics.median(runs[steps]), statistics.median(runs[None])
-            rows.append({"model": model, "steps": steps, "total_s": round(total, 2), "ratio": round(total / plain, 2)})
+                runs[private].append(seconds(task, steps, Path(folder), private=private, baselines=baselines))
+        plain, total = statistics.median(runs[False]), statistics.median(runs[True])
+        times = {"plain_s": round(plain, 2), "private_s": round(total, 2), "ratio": round(total / plain, 2)}
+        rows.append({"model": model, "steps": steps, "baselines": baselines, **times})
     publish({"rows": rows, "conditions": {"cores": os.cpu_count(), "repeats": repeats}}, out)
 
 
