@@ -8,7 +8,7 @@ from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.client import consent
-from fedbucket.client.baseline import train_to_convergence
+from fedbucket.client.baseline import as_federated, train_to_convergence
 from fedbucket.client.data import data_source
 from fedbucket.client.examples import training_data
 from fedbucket.client.scores import ConstantScores, Scores
@@ -73,7 +73,7 @@ def worth(settings: ClientSettings, federation: str, parent: Store, folder: Path
         )
     module = task.model(0)
     load_into(module, model)
-    own = _trained_alone(task, trained, agreed.train, settings.device)
+    own = _trained_alone(task, trained, as_federated(agreed, [settings.id]), settings.device)
     return Worth(
         federation=federation,
         round=newest,

@@ -17,7 +17,7 @@ from torch.nn import Module
 from torch.utils.data import ConcatDataset, Dataset
 
 from fedbucket.client import consent, rounds
-from fedbucket.client.baseline import train_to_convergence
+from fedbucket.client.baseline import as_federated, train_to_convergence
 from fedbucket.client.checkpoints import Checkpoint, Pace, Saves
 from fedbucket.client.data import data_source
 from fedbucket.client.deployment import open_key
@@ -190,7 +190,7 @@ class Worker:
         """Return what one model reaches that is trained on the data of `clients` to convergence, or for `seconds`."""
         task = self._task(clients[0])
         datasets = [self._data(client) for client in clients]
-        train = self._federation.local.baseline_train or self._settings.train
+        train = self._federation.local.baseline_train or as_federated(self._settings, clients)
         seed, device = self._settings.train.seed, self._federation.clients[clients[0]].device
         time_limit = TimeLimit(seconds)
         module = train_to_convergence(task, datasets, train, seed, device, time_limit)

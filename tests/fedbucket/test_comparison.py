@@ -1,17 +1,20 @@
 """What a run's last model is measured against, and on which rows."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 
 from fedbucket.aggregator import rounds
+from fedbucket.exchange.errors import TaskError
 from fedbucket.local.comparison import Comparison, in_summary
 from fedbucket.local.folder import RunFolder, read_folder
 from fedbucket.local.run import run_federation
 from fedbucket.local.workers import Worker
 from fedbucket.scaffold import new_federation
+from tests.support.settings import federation_settings
 
 QUICKLY = '\n[baseline_train]\noptimizer = "adam"\nlearning_rate = 1.0\n'
 ROSTER = ["hospital-a", "hospital-b", "hospital-c"]
@@ -82,3 +85,18 @@ def test_rows_that_a_metric_does_not_take_are_told_and_left_out(
     assert list(worker(tmp_path, few).last_model(0)) == [""]
     assert "not measured on the rows of hospital-c" in caplog.text
     assert "too few" in caplog.text
+
+
+@pytest.mark.usefixtures("one_thread")
+def test_under_dp_sgd_a_baseline_takes_the_expected_sample_as_its_batch(tmp_path: Path) -> None:
+    new_federation(tmp_path / "clinic")
+    with (tmp_path / "clinic/task.py").open("a") as task:
+        task.write("\ndef loss(output, target):\n    raise ValueError(f'a batch of {len(target)} rows')\n")
+    privacy = {"mechanism": "dp-sgd", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
+    folder = read_folder(tmp_path / "clinic/federation.toml")
+    settings = federation_settings(ROSTER, privacy=privacy | {"sampling_probability": 0.1})
+    tried = Worker(
+        replace(folder, settings=settings.model_copy(update={"name": "clinic"})), RunFolder(tmp_path / "run")
+    )
+    with pytest.raises(TaskError, match=f"a batch of {settings.declared(ROSTER[1]).examples // 10} rows"):
+        tried.baseline([ROSTER[1]], 60)
