@@ -11,7 +11,7 @@ from fedbucket.client.checkpoints import UNSAVED, Saves
 from fedbucket.client.task import Task
 from fedbucket.client.training import derive_seed, fit
 from fedbucket.exchange.errors import TrainingPaused
-from fedbucket.exchange.settings import DpSgdPrivacy, FederationSettings, TrainSettings
+from fedbucket.exchange.settings import FederationSettings, TrainSettings
 
 _EPOCHS_AT_A_TIME = 10
 _MAX_EPOCHS = 1000
@@ -20,10 +20,9 @@ _PROGRESS = 1e-3  # ten epochs that lower the mean loss by less are the end: in 
 
 def as_federated(settings: FederationSettings, clients: list[str]) -> TrainSettings:
     """Return how `clients` train in a federation, but for its privacy: DP-SGD's expected sample is their batch."""
-    if not isinstance(settings.privacy, DpSgdPrivacy) or settings.privacy.sampling_probability == 1:
-        return settings.train
-    expected = settings.privacy.sampling_probability * mean(settings.declared(client).examples for client in clients)
-    return settings.train.model_copy(update={"batch_size": max(1, round(expected))})
+    examples = mean(settings.declared(client).examples for client in clients)
+    sample = settings.guarantee.expected_batch(examples) if settings.guarantee else None
+    return settings.train.model_copy(update={"batch_size": sample or settings.train.batch_size})
 
 
 def train_to_convergence(

@@ -61,6 +61,10 @@ class Guarantee(Document, ABC):
         """What belongs to every printed ε of the guarantee: its unit, its adjacency and its δ."""
         return in_words(self.unit, self.adjacency, self.delta)
 
+    def expected_batch(self, num_examples: float) -> int | None:
+        """Return how many of so many examples a step samples on average; None if the mechanism draws no sample."""
+        return None
+
     def epsilon_at(self, delta: float) -> float | None:
         """Return an ε that the federation keeps at another δ; None if none is known.
 
@@ -213,6 +217,9 @@ class DpSgdPrivacy(Guarantee):
     """The largest L2 norm of an example's gradient."""
     sampling_probability: Annotated[float, Field(gt=0, le=1)]
     """The probability that an example takes part in a step: the expected batch is this share of declared examples."""
+
+    def expected_batch(self, num_examples: float) -> int | None:
+        return max(1, round(self.sampling_probability * num_examples)) if self.sampling_probability < 1 else None
 
     def unfit_training(self, train: TrainSettings) -> str | None:
         if train.batch_size is None and train.gradient_clip is None:
