@@ -65,6 +65,7 @@ def test_what_ends_a_run_ends_its_trainings_and_nothing_else(tmp_path: Path, rea
         task.write(f"\nPath({str(trains)!r}).touch()\n__import__('time').sleep({PATIENCE})\n")
     other = multiprocessing.get_context("spawn").Process(target=time.sleep, args=(PATIENCE,))
     other.start()
+    handler = signal.getsignal(signal.SIGINT)  # in the background of a script it is ignored
     try:
         with suppress(reason), pool.Pool(read_folder(settings), RunFolder(tmp_path / "run")) as workers:
             training = workers.submit("look", "hospital-a")
@@ -73,7 +74,7 @@ def test_what_ends_a_run_ends_its_trainings_and_nothing_else(tmp_path: Path, rea
             raise reason
         assert isinstance(training.exception(timeout=PATIENCE / 2), pool.BrokenProcessPool)
         assert other.is_alive()
-        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        assert signal.getsignal(signal.SIGINT) is handler
     finally:
         other.kill()
 
