@@ -221,6 +221,7 @@ def _of_one_example(example_loss: Any, free: dict[str, Tensor], zeros: dict[str,
 def _backward(loss: Tensor, leaves: list[Tensor], create_graph: bool) -> tuple[Tensor, ...]:
     if not loss.requires_grad:  # the model ran otherwise than on its trial, and passed no tap
         return tuple(torch.zeros_like(leaf) for leaf in leaves)
+    create_graph |= not loss.is_cpu  # other devices have fused kernels, which `vmap` may not batch
     return torch.autograd.grad(loss, leaves, retain_graph=False, create_graph=create_graph, materialize_grads=True)
 
 
