@@ -306,6 +306,14 @@ def test_in_float32_and_slot_by_slot_the_sum_is_the_same_but_for_the_slack(gener
     torch.testing.assert_close(found, one_by_one(model, x, y, clip_norm), rtol=1e-4, atol=2e-5)
 
 
+def test_a_wide_embedding_is_added_a_few_examples_at_a_time_and_each_with_its_own_factor():
+    torch.manual_seed(1)
+    model = nn.Sequential(nn.Embedding(9, 2**13), nn.Flatten(), nn.Linear(6 * 2**13, 3)).double()
+    x, y = torch.randint(9, (12, 6)), torch.randint(3, (12,))
+    found = clipped_gradient_sum(model, functional.cross_entropy, x, y, 100.0).tensors
+    torch.testing.assert_close(found, one_by_one(model, x, y, 100.0))
+
+
 LOSSES = {
     "class weights": nn.CrossEntropyLoss(weight=torch.tensor([0.5, 2.0, 1.0])),
     "an ignored class": partial(functional.cross_entropy, ignore_index=1),

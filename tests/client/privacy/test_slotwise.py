@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.autograd import forward_ad
 
 from fedbucket.client.privacy import slotwise
 from fedbucket.client.privacy.slots import HOLE, Slots, random_slots
@@ -67,6 +68,11 @@ def test_every_hole_has_what_the_layer_makes_of_a_hole(products: list[Tensor]) -
     torch.testing.assert_close(products[1][SLOTS == HOLE], model(torch.zeros(16 - ROWS, VECTORS, WIDTH)))
 
 
+def with_tangent(layer: nn.Module, x: Tensor) -> Tensor:
+    with forward_ad.dual_level():
+        return forward_ad.unpack_dual(layer(forward_ad.make_dual(x, torch.ones_like(x)))).primal
+
+
 USES: dict[str, Callable[[nn.Module, Tensor], Tensor]] = {
     "the same gradient for all": lambda layer, x: layer(x),
     "the same vectors for all": lambda layer, x: layer(torch.ones(VECTORS, WIDTH)) * x,
@@ -74,11 +80,13 @@ USES: dict[str, Callable[[nn.Module, Tensor], Tensor]] = {
     "transposed": lambda layer, x: layer(x.mT.contiguous().mT).mT.contiguous().sin(),
     "without a gradient": lambda layer, x: torch.no_grad()(layer)(x) * x,
     "a tensor that asks for a gradient": lambda layer, x: layer(x * SCALE).sin(),
+    "with a tangent": with_tangent,
     "in bfloat16": lambda layer, x: torch.autocast("cpu")(layer)(x).float().sin(),
 }
 SCALE = torch.ones((), requires_grad=True)
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")  # torch itself calls it for forward-mode derivatives
 @pytest.mark.parametrize("use", USES)
 def test_the_sum_is_that_of_whole_batches(products: list[Tensor], monkeypatch: pytest.MonkeyPatch, use: str) -> None:
     model, x = Around(USES[use]), torch.randn(ROWS, VECTORS, WIDTH)
