@@ -16,7 +16,7 @@ from fedbucket.client.task import Task
 from fedbucket.exchange.errors import TaskError
 
 _FEW, _MANY = 8, 1024  # examples that are tried
-_COLUMNS = 50  # more are rather the words of a text, for a model that takes long over a hundred rows
+_COLUMNS = 50  # longer rows are usually texts, whose models are slow and have one embedding
 _HEAD = 2**20  # bytes, in which a table with rows has a second line
 _TABLES = {".csv", ".tsv", ".txt"}
 

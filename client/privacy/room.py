@@ -1,4 +1,4 @@
-"""How large a micro-batch is. One that does not fit into memory is refused: the system would end it without a word."""
+"""The size of a micro-batch. Too large a size is refused, for the system would end the process without a word."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
