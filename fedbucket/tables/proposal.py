@@ -34,6 +34,12 @@ _FORMATS = (None, *_DAYS, *(f"{day} {time}" for day in ("%d.%m.%Y", "%m/%d/%Y") 
 _SHOWN = 5  # columns in an error
 _MOSTLY = 0.95  # of the cells: so many are numbers in a column of numbers, whatever the rest
 _TAILS = 0.005  # of the rows, which a range leaves out at each end: outliers, and people who could be recognised
+_CALLED_NUMBER = re.compile(r"(?i)(number|nr)$")
+_COUNTED = re.compile(r"(?i)platelet|cyte|phil|cell|node|lesion|copy|follicle|colony|vessel|child")
+_NUMBERED = re.compile(
+    r"(?i)(record|case|chart|file|serial|study|screening|sample|specimen|accession|hospital|admission|encounter"
+    r"|invoice|order|policy|claim|contract|loan|card|ticket|phone|registration|reference|row)[\W_]*(number|nr)$"
+)
 
 
 @dataclass
@@ -152,6 +158,9 @@ def propose(
         content |= {"learned": [], "columns": {target: _without_range(answer)} | inputs}
     rare = sorted(classes.words.keys() - answer["levels"]) if is_class else ()
     doubtful = {name: doubt for name in seen if (doubt := _doubt(seen[name]))}
+    for name in features:
+        if _is_measurement(name, seen[name], len(files)) and not _COUNTED.search(name):
+            doubtful[name] = "is taken for a count: if it is an identifier, move it to `ignore`"
     for name, column in content["columns"].items():
         if doubts := [*filter(None, [doubtful.get(name)]), *sites.list_doubts(name, column["kind"])]:
             doubtful[name] = "; it also ".join(doubts)
@@ -319,7 +328,7 @@ def _column(name: str, seen: Seen, files: int, sampled_from: int = 0) -> dict[st
     different = len(seen.words)
     if different < 2:
         return "has one value only" if different else "is empty"
-    is_measured = are_measurements(seen.words) or _is_measurement(name, seen)
+    is_measured = are_measurements(seen.words) or _is_measurement(name, seen, files)
     is_named = (names_somebody(name) and not is_measured) or name == unnamed(1)
     if different > seen.present / 10 and different > _FEWEST and is_named:
         return "is an identifier, by its name"
@@ -344,13 +353,16 @@ def _column(name: str, seen: Seen, files: int, sampled_from: int = 0) -> dict[st
     return {"kind": "category", "levels": common}
 
 
-def _is_measurement(name: str, seen: Seen) -> bool:
-    """Return whether a column called "… number" is a count: unlike identifiers, it crowds around its median."""
-    if not name.lower().endswith("number") or names_person(name) or not _numbers(seen):
+def _is_measurement(name: str, seen: Seen, files: int) -> bool:
+    """Return whether a column called "… number" is a count: by its name, or by values that repeat or crowd."""
+    if not _CALLED_NUMBER.search(name) or names_person(name) or _NUMBERED.search(name) or not _numbers(seen):
         return False
     values = [value for text in seen.words.elements() if not math.isnan(value := number(text))]
     low, lower, upper, high = np.quantile(values, [0.01, 0.25, 0.75, 0.99])
-    return bool(high < 10_000 and upper - lower < 0.4 * (high - low))
+    if _COUNTED.search(name):
+        return bool(high < 10**8)  # a cell number may be a telephone number
+    repeats = max(seen.words.values()) > files  # each file may number its rows from 1
+    return bool(high < 10_000 and (repeats or upper - lower < 0.4 * (high - low)))
 
 
 def _numbers(seen: Seen) -> list[float] | None:
