@@ -47,7 +47,7 @@ class HashedObject:
         first, last = offset // _BLOCK, -(-end // _BLOCK)
         data = self._read(first * _BLOCK, min(last * _BLOCK, self.info.size))
         if _digests(data) != self._digests[32 * first : 32 * last]:
-            raise VersionMismatch(f"{self.info.key} in {self.url}: holds other bytes than when it was hashed")
+            raise VersionMismatch(f"{self.info.key} in {self.url}: changed after it was hashed")
         buffer[:] = data[offset - first * _BLOCK :][: len(buffer)]
 
     def _read(self, begin: int, end: int) -> memoryview:

@@ -33,7 +33,7 @@ def objections(store: Store, settings: FederationSettings, cohort: Cohort) -> It
     receipts = {client: found for client, place in places.items() if (found := find(store, place, Receipt)) is not None}
     updates = {client: receipt.update for client, receipt in receipts.items()}
     if strangers := [member.client for member in cohort.members if updates.get(member.client) != member]:
-        yield f"{key} holds other updates than the receipts: of {', '.join(strangers)}"
+        yield f"{key} lists updates that differ from the receipts, for {', '.join(strangers)}"
     elif cohort.stopped and not is_stopped(store, settings.name):
         yield f"{key} was discarded for a stop request, but {keys.Stop(settings.name)} does not exist"
     elif _recompute_cohort(settings, cohort, asked, receipts) != cohort:
@@ -61,17 +61,17 @@ def objection_to_the_end(store: Store, settings: FederationSettings) -> str | No
     last = max((getattr(key, "round", 0) for key in there), default=0)
     newest = newest_model(store, settings.name) or 0  # looked for last: a run may go on meanwhile
     if last > newest:
-        return f"round {last} has begun, and there is no model {last}: models are missing"
+        return f"round {last} has started, but there is no model {last}: models are missing"
     if finished is None:
         return None
     if finished.round != newest:
         return f"{key} names model {finished.round} as the last, the newest is {newest}"
     model = open_model(store, settings.name, newest)
     if final_reason(model) is None:
-        return f"{key} is there, and model {newest} does not say that it is the last"
+        return f"{key} exists, but model {newest} is not marked as the last"
     expected = dict(finished_by(model, settings, newest, digest(model)))
     others = [f"{name} = {value}, expected {expected[name]}" for name, value in finished if value != expected[name]]
-    return f"{key} does not fit the settings and the last model: {'; '.join(others)}" if others else None
+    return f"{key} does not match the settings and the last model: {'; '.join(others)}" if others else None
 
 
 def _misjudged(
@@ -89,12 +89,12 @@ def _misjudged(
         if not answers or (receipt.outcome == "withdrawn" and withdrawal not in answers):
             # An update that is missing where it is averaged is told there.
             if receipt.update is None and str(update) not in removed:
-                yield f"{client} has no answer in the bucket, and a receipt that calls it {receipt.outcome}"
+                yield f"{client} has no answer in the bucket, but has a receipt with the outcome {receipt.outcome}"
             continue
         examined = [examine(store, settings, settings.declared(client), key, model, disputed(model)) for key in answers]
         if not any(_alike(receipt, each) for each in examined):
             again = _told(examined[0])
-            yield f"{answers[0]} is not as its receipt has it: {_told(receipt)}; examined again it is {again}"
+            yield f"{answers[0]} does not match its receipt: {_told(receipt)}; validated again, it is {again}"
 
 
 def _alike(one: Receipt, other: Receipt) -> bool:

@@ -84,7 +84,7 @@ def status(store: Store, federation: str) -> Status:
     """Return where `federation` stands; raises NotFound if it has not been started."""
     settings = read_settings(store, federation)
     if (newest := newest_model(store, federation)) is None:
-        raise NotFound(f"{federation} in {store.url} has settings, and no model yet: it was not started")
+        raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
     age = store.stat(str(keys.Model(federation, newest))).age
     finished = final_reason(open_model(store, federation, newest))
     overdue = age - settings.round.deadline
@@ -167,7 +167,9 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
     except CohortUnreadable:
         if not (gone := _pruned(store, cohort)):
             raise
-        detail = f"{gone} of {len(cohort.members)} updates were removed, as {keys.Pruned(settings.name, round_)} says"
+        detail = (
+            f"{gone} of {len(cohort.members)} updates were removed, as recorded in {keys.Pruned(settings.name, round_)}"
+        )
         return Verdict(round_, "pruned", f"{detail}; the model has SHA-256 {found}")
     if computed != found and not is_result(open_model(store, settings.name, round_ + 1), planned, computed):
         return Verdict(round_, "bad", f"the model has SHA-256 {found}, its cohort gives {computed}")
@@ -178,7 +180,11 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
     # Pages and tickets repeat it, and the next round goes by it.
     if read_summary(store, settings.name, round_) != planned.summary(settings, cohort, change):
         key = str(keys.Summary(settings.name, round_))
-        return Verdict(round_, "bad", f"{key} is not as its cohort gives it from the model and the summary before")
+        return Verdict(
+            round_,
+            "bad",
+            f"{key} differs from the summary recomputed from its cohort, the model and the previous summary",
+        )
     if settings.secure_aggregation is not None:
         from fedbucket.aggregator.outcomes import objection  # needs a library that few federations need
 

@@ -105,7 +105,9 @@ def commit(store: Store, settings: FederationSettings, cohort: Cohort, workers: 
         if not exists(store, key):  # it was the state: somebody else is at the same round, or died there
             commit(store, settings, cohort, workers, too_long)
         elif not is_result(open_weights(store, key), *compute(store, settings, cohort, workers)[:2]):
-            raise DifferentContent(f"{key} in {store.url} exists with other bytes than its cohort gives") from None
+            raise DifferentContent(
+                f"{key} in {store.url} already exists and differs from the result computed from its cohort"
+            ) from None
     except SumTooLong as error:  # known at the end of the only pass over the updates, of which nothing is kept
         log.warning("%s: round %d is void: %s", settings.name, cohort.round, error)
         commit(store, settings, cohort, workers, too_long=True)
@@ -219,7 +221,7 @@ def open_state(store: Store, federation: str, round_: int) -> WeightFile:
     try:
         return open_weights(store, key)
     except (NotFound, InvalidTensorFile) as error:
-        raise CohortUnreadable(f"{key}, the optimizer's state, is not there as it was written: {error}") from error
+        raise CohortUnreadable(f"{key}, the optimizer's state, is missing or was changed: {error}") from error
 
 
 def read_pruned(store: Store, federation: str, round_: int) -> Pruned | None:
@@ -238,7 +240,7 @@ def read_outcome(store: Store, federation: str, round_: int) -> Outcome:
     try:
         return Outcome.from_bytes(store.read(key), key)
     except NotFound as error:
-        raise CohortUnreadable(f"{key} is not there, and was before the model: restore it") from error
+        raise CohortUnreadable(f"{key} is missing, although it was written before the model: restore it") from error
 
 
 def read_last_outcome(store: Store, settings: FederationSettings, round_: int) -> Outcome | None:
@@ -267,7 +269,7 @@ def _summary_before(store: Store, federation: str, round_: int) -> Summary | Non
         return None
     if (before := read_summary(store, federation, round_ - 1)) is None:
         raise CohortUnreadable(
-            f"{keys.Summary(federation, round_ - 1)} is not there, and was before the model: restore it"
+            f"{keys.Summary(federation, round_ - 1)} is missing, although it was written before the model: restore it"
         )
     return before
 
@@ -298,7 +300,7 @@ def open_member(
                 return update
         return _open_hashed(store, member, alike)
     except (NotFound, VersionMismatch, InvalidTensorFile) as error:
-        raise CohortUnreadable(f"{member.key} is not there as the cohort recorded it: {error}") from error
+        raise CohortUnreadable(f"{member.key} is missing or differs from the cohort's record: {error}") from error
 
 
 def _open_hashed(store: Store, member: StoredUpdate, alike: layout.Alike | None) -> WeightFile:

@@ -22,20 +22,23 @@ def objection(store: Store, settings: FederationSettings, cohort: Cohort) -> str
     before = read_last_outcome(store, settings, cohort.round)
     if not cohort.members:
         sound = without_cohort(settings, cohort, before, outcome.frozen_by) == outcome
-        return None if sound else f"{key} is not what a round without a quorum gives"
+        return None if sound else f"{key} is not the expected outcome of a round without a quorum"
     unmasking = unmasking_of(store, settings, cohort, Known(), by_digest=True)
     if not outcome.void and not unmasking.are_secrets(outcome.secrets):
-        return f"{key} holds other secrets of masks than the members of the cohort committed themselves to"
+        return f"{key} holds mask secrets that do not match the commitments of the cohort's members"
     answers = read_answers(store, settings, cohort, who_is_asked(settings, before))
     accepted = {client: given for client, given in answers.items() if given is not None and unmasking.accepts(given[0])}
     named = {client: accepted[client] for client, sha256 in outcome.answers.items() if _is(accepted, client, sha256)}
     if gone := sorted(outcome.answers.keys() - named.keys()):
-        return f"the answers of {', '.join(gone)} are not there as {key} recorded them, or are none for its cohort"
+        return (
+            f"the answers of {', '.join(gone)} are missing, differ from the record in {key}, or are not valid for its "
+            "cohort"
+        )
     if judge(unmasking, before, named, outcome.frozen_by) != outcome:
-        return f"{key} is not what the answers that it names give"
+        return f"{key} differs from the outcome recomputed from the answers that it lists"
     earlier = {client: given for client, given in accepted.items() if _was_in_time(store, settings, client, outcome)}
     if outcome.void_because == "answers" and not judge(unmasking, before, named | earlier, "").void:
-        return f"{key} leaves out answers that were there, of {', '.join(sorted(earlier.keys() - named.keys()))}"
+        return f"{key} omits answers that were available, from {', '.join(sorted(earlier.keys() - named.keys()))}"
     return None
 
 

@@ -42,7 +42,7 @@ def public_status(store: Store, federation: str) -> Status:
     """Return the status, with answers of only those clients whose updates are readable; raises NotFound."""
     settings = read_settings(store, federation)
     if (newest := newest_model(store, federation)) is None:
-        raise NotFound(f"{federation} in {store.url} has settings, and no model yet: it was not started")
+        raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
     age = store.stat(str(keys.Model(federation, newest))).age
     finished = final_reason(open_model(store, federation, newest))
     readable = readable_clients(store, settings)

@@ -170,7 +170,7 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> No
     if settings.secure_aggregation is not None:
         cohort = _unmask(parent, settings, round_, cohort, event_id)
     if cohort is not None:
-        log.info("%s: round %d closes: the mean of %d updates begins", federation, round_, len(cohort.members))
+        log.info("%s: round %d closes: aggregating %d updates", federation, round_, len(cohort.members))
         _publish_rejections(parent.store, cohort)
         commit(parent.store, settings, cohort, parent.workers)
 

@@ -35,4 +35,4 @@ def tell(inbox: Store, ticket: Ticket, known: Known) -> None:
         put(inbox, key, data)
         return
     if known.find(inbox.url, key, version, lambda: inbox.read(key, version)) != data:
-        raise DifferentContent(f"{key} in {inbox.url} exists with other content than expected")
+        raise DifferentContent(f"{key} in {inbox.url} already exists with different content")

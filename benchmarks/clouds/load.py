@@ -149,7 +149,7 @@ def _outcome(store: Store, logs: Path, expected: str) -> dict[str, Any]:
     models = [info.key for info in store.list(f"{NAME}/public/models/")]
     (made,) = [key for key in models if key != str(keys.Model(NAME, 0))]
     return {
-        "aggregations_begun": sum("the mean of" in line.get("message", "") for line in read_log(logs)),
+        "aggregations_begun": sum("aggregating" in line.get("message", "") for line in read_log(logs)),
         "models_made": len(models) - 1,
         "model": sha256(store.read(made)).hexdigest(),
         "model_of_a_parent_told_once": expected,

@@ -63,7 +63,7 @@ def attempting(state: Store, federation: str, round_: int, time_limit: float) ->
             try:
                 begin_attempt(state, federation, round_)
             except StoreError as error:
-                log.warning("%s: round %d: not marked as under way: %s", federation, round_, error)
+                log.warning("%s: round %d: could not record the start of this attempt: %s", federation, round_, error)
 
     renewing = Thread(target=renew, daemon=True)
     if time_limit:

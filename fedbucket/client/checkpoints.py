@@ -160,10 +160,10 @@ class Checkpoints:
         for key in reversed(list(self._listed())):
             try:
                 if (found := self._read(str(key))) is not None:
-                    log.info("round %d of %s goes on from checkpoint %d", self._round, self._federation, key.number)
+                    log.info("round %d of %s resumes from checkpoint %d", self._round, self._federation, key.number)
                     return found
             except InvalidTensorFile as error:
-                log.warning("%s in %s is no checkpoint, and is left alone: %s", key, self._state.url, error)
+                log.warning("%s in %s is not a valid checkpoint and is ignored: %s", key, self._state.url, error)
         return None
 
     def passed(self, now: Callable[[], Checkpoint]) -> None:
@@ -177,17 +177,17 @@ class Checkpoints:
         except StoreError as error:
             if stop:
                 raise
-            log.warning("training goes on unsaved: %s", error)
+            log.warning("training continues without a checkpoint: %s", error)
         if stop:
             raise TrainingPaused(
-                f"round {self._round} of {self._federation}: training is saved after {time - self._begun:.0f} s; "
-                "the next invocation goes on with it"
+                f"round {self._round} of {self._federation}: checkpoint saved after {time - self._begun:.0f} s; the "
+                "next invocation resumes from it"
             )
         self._saved = self._pace.clock()
 
     def _save(self, now: Callable[[], Checkpoint], ended: bool) -> None:
         if not self._is_open():
-            raise RoundClosed(f"round {self._round} of {self._federation} closed; what was learned so far is dropped")
+            raise RoundClosed(f"round {self._round} of {self._federation} closed; the unfinished update is discarded")
         arrays, place = now()
         metadata = self._training | {_PLACE: json.dumps(place)} | ({_ENDED: "true"} if ended else {})
         data = layout.dump(arrays, metadata)
@@ -195,8 +195,8 @@ class Checkpoints:
             number = max((key.number for key in self._listed()), default=-1) + 1
             if number > keys.MAX_NUMBER:
                 raise StoreError(
-                    f"round {self._round} of {self._federation}: {number} checkpoints, and no number is left; "
-                    "a longer time_limit makes fewer"
+                    f"round {self._round} of {self._federation}: reached the limit of {number} checkpoints; raise "
+                    "time_limit so that fewer are needed"
                 )
             try:
                 self._state.create(str(keys.Checkpoint(self._federation, self._round, number)), data)

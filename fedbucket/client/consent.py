@@ -37,7 +37,7 @@ def check_round(client: ClientSettings, settings: FederationSettings, round_: in
     if round_ >= settings.total_rounds:
         raise ConsentRefused(
             f"{client.id} agreed to {settings.total_rounds} rounds of {settings.name}, from 0, and round {round_} is "
-            "open; nothing was sent: more rounds are a new federation, with a name of its own"
+            "open; nothing was sent: more rounds need a new federation with a new name"
         )
 
 
@@ -64,7 +64,7 @@ def hold_to(state: Store, client: str, settings: FederationSettings) -> bool:
         if any(isinstance(each, keys.Release) for each in released) and not exists(state, key):
             raise ConsentRefused(
                 f"{key} in {state.url} is lost, and {client} has released something under the name {settings.name!r}; "
-                "nothing was sent, because nobody knows any more under which settings that was: restore the file"
+                "nothing was sent, because the settings of that release are now unknown: restore the file"
             ) from None
         with suppress(AlreadyExists):
             state.create(key, expected)
@@ -72,8 +72,8 @@ def hold_to(state: Store, client: str, settings: FederationSettings) -> bool:
         found = state.read(key)
     if found != expected:
         raise ConsentRefused(
-            f"{client} has answered to other settings under the name {settings.name!r}; nothing was sent: a new "
-            "federation takes a new name"
+            f"{client} has already taken part with different settings under the name {settings.name!r}; nothing was "
+            "sent: a new federation needs a new name"
         )
     return is_new
 
@@ -86,7 +86,7 @@ def _agreed(federation: str, settings_sha256: str) -> bytes:
 def _objections(client: ClientSettings, agreement: Agreement, settings: FederationSettings) -> list[str]:
     found = []
     if settings.name != agreement.federation:
-        found.append(f"the settings are of {settings.name!r}, the agreement is on {agreement.federation!r}")
+        found.append(f"the settings are for {settings.name!r}, but the agreement is for {agreement.federation!r}")
     if agreement.settings_sha256 is None:
         found.append(
             f"settings_sha256 is not pinned; to agree to the settings as they are, set it to {settings.sha256}"
@@ -94,18 +94,21 @@ def _objections(client: ClientSettings, agreement: Agreement, settings: Federati
     elif agreement.settings_sha256 != settings.sha256:
         found.append(f"settings_sha256 is pinned to {agreement.settings_sha256}, the settings have {settings.sha256}")
     if settings.secure_aggregation is not None and agreement.key is None:
-        found.append("updates are masked, and the agreement names no key: make one with `fedbucket keygen`")
+        found.append("secure aggregation is on, but the agreement has no key: create one with `fedbucket keygen`")
     found += _privacy_objections(client, agreement, settings)
     if agreement.max_rounds is not None and settings.rounds > agreement.max_rounds:
-        found.append(f"rounds is {settings.rounds}, agreed are at most {agreement.max_rounds} (max_rounds)")
+        found.append(
+            f"rounds is {settings.rounds}, but the agreement allows at most {agreement.max_rounds} (max_rounds)"
+        )
     if settings.metrics.share == "open" and not agreement.share_metrics:
-        found.append(f"metrics.share is {settings.metrics.share!r}, share_metrics is not agreed")
+        found.append(f"metrics.share is {settings.metrics.share!r}, but the agreement does not set share_metrics")
     entry = settings.entry(client.id)
     if entry is None:
         found.append(f"{client.id} is not on the roster: {settings.roster}")
     elif agreement.max_examples is not None and entry.examples > agreement.max_examples:
         found.append(
-            f"examples of {client.id} is {entry.examples}, agreed are at most {agreement.max_examples} (max_examples)"
+            f"examples of {client.id} is {entry.examples}, but the agreement allows at most {agreement.max_examples} "
+            "(max_examples)"
         )
     return found
 
@@ -115,7 +118,8 @@ def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: 
     found = []
     if settings.privacy.mechanism not in agreement.mechanisms:
         found.append(
-            f"privacy.mechanism is {settings.privacy.mechanism!r}, agreed are {list(agreement.mechanisms)} (mechanisms)"
+            f"privacy.mechanism is {settings.privacy.mechanism!r}, but the agreement allows "
+            f"{list(agreement.mechanisms)} (mechanisms)"
         )
     if guarantee is None:
         return found
@@ -126,7 +130,7 @@ def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: 
     if objection := _unmasked_objection(agreement, settings, budget.delta if budget else guarantee.delta):
         found.append(objection)
     if budget is None:
-        found.append("the client's settings have no [budget]: nothing may be spent")
+        found.append("the client's settings have no [budget]: add one to allow privacy spending")
     elif (budget.unit, budget.adjacency) != (guarantee.unit, guarantee.adjacency):
         found.append(
             f"the federation protects one {guarantee.unit} ({guarantee.adjacency}), "
@@ -144,8 +148,8 @@ def _unmasked_objection(agreement: Agreement, settings: FederationSettings, delt
     if found is not None and found <= limit:
         return None
     return (
-        f"if secure aggregation fails, ε = {unmasked:.4g} ({guarantee.in_words}); agreed are at most {limit:g} at "
-        f"δ = {delta:g} (max_epsilon_if_masks_fail)"
+        f"if secure aggregation fails, ε = {unmasked:.4g} ({guarantee.in_words}), but the agreement allows at most "
+        f"{limit:g} at δ = {delta:g} (max_epsilon_if_masks_fail)"
     )
 
 
@@ -170,9 +174,11 @@ def _epsilon_objection(agreed: float, settings: FederationSettings, delta: float
     alone = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
     asked = f"privacy.epsilon is {guarantee.epsilon:g} ({guarantee.in_words}){alone}"
     if (epsilon := guarantee.epsilon_at(delta)) is None:
-        return f"{asked}; what that is at the budget's δ = {delta:g}, {guarantee.title} does not tell: expected that δ"
+        return (
+            f"{asked}; {guarantee.title} cannot convert that to the budget's δ = {delta:g}: expected the same δ in both"
+        )
     if epsilon <= agreed:
         return None
     if delta != guarantee.delta:
         asked += f", which is ε = {epsilon:.4g} at the budget's δ = {delta:g}"
-    return f"{asked}, agreed are at most {agreed:g} (max_epsilon)"
+    return f"{asked}, but the agreement allows at most {agreed:g} (max_epsilon)"

@@ -35,7 +35,8 @@ def open_state(url: str, identities: Sequence[Identity] = ()) -> PrunableStore:
     if store.root.is_dir() and (mode := store.root.stat().st_mode) & _OTHERS:
         command = f"chmod -R go= {shlex.quote(str(store.root))}"
         raise SettingsError(
-            "state", [f"{store.root}: expected a folder for its owner alone, got mode {mode & 0o777:o}: {command}"]
+            "state",
+            [f"{store.root}: expected a folder that only its owner can access, got mode {mode & 0o777:o}: {command}"],
         )
     return PrivateFolder(store.root)
 
@@ -104,7 +105,7 @@ class PrivateFolder(FileStore):
         for part in accumulate(path[len(root) :].split("/")[1:], "{}/{}".format, initial=root):
             if part != root and Path(part).is_symlink():
                 raise StoreError(
-                    f"{part}: a symbolic link, which private state does not follow; put there what it names"
+                    f"{part}: a symbolic link, which private state does not follow; replace the link with its target"
                 )
 
 

@@ -178,7 +178,7 @@ def unmask(client: Client, federation: str, round_: int) -> keys.UnmaskAnswer | 
     consent.check_round(client.settings, settings, round_)
     request = UnmaskRequest.from_bytes(parent.read(str(asked)), str(asked))
     if (meant := keys.UnmaskRequest(request.federation, request.client, request.round)) != asked:
-        raise ConsentRefused(f"{asked} in {parent.url} asks for {meant}; {client.settings.id} gives no shares away")
+        raise ConsentRefused(f"{asked} in {parent.url} asks for {meant}; {client.settings.id} refuses to reveal shares")
     put(parent, str(given), answer(client, parent, agreement, settings, request))
     return given
 
@@ -296,7 +296,7 @@ def _refuse_shared_state(client: Client, release: keys.Release, data: bytes) -> 
         else:
             owner = layout.layout_of(data).metadata.get("client")
     if owner not in {None, client.settings.id}:
-        told = f"state: {client.state.url} holds what {owner} has released; give each client a state of its own"
+        told = f"state: {client.state.url} holds the releases of {owner}; give each client its own state"
         raise SettingsError(client.settings.id, [told])
 
 
@@ -325,11 +325,11 @@ def _answer(
             saves = _checkpoints(client, settings, round_, parent, model, begun)
             learned = client.learn(Assignment(agreement, settings, round_, model, mechanism, saves))
         if not _open(client, parent, settings, round_):
-            raise RoundClosed(f"round {round_} of {settings.name} closed; what was learned is dropped")
+            raise RoundClosed(f"round {round_} of {settings.name} closed; the update is discarded")
         masks = _masks(client, agreement, settings, round_, model)
         update = update_file(client.settings.id, client.normals, account, settings.name, round_, model, learned, masks)
     except RoundClosed as closed:
-        log.info("%s: nothing is charged, nothing is kept", closed)
+        log.info("%s: nothing was charged or stored", closed)
         return None
     except BudgetExceeded as error:
         log.error(
@@ -355,7 +355,8 @@ def _is_left_out(client: Client, parent: Store, federation: str, round_: int) ->
     if client.settings.id not in disputed(open_model(parent, federation, round_)):
         return False
     log.warning(
-        "%s: round %d: %s is left out after a dispute about masks; it does not train, and pays nothing",
+        "%s: round %d: %s is excluded after a secure aggregation dispute; it does not train and spends no privacy "
+        "budget",
         federation,
         round_,
         client.settings.id,
@@ -403,7 +404,7 @@ def _keep(client: Client, release: keys.Release, data: bytes) -> tuple[keys.Rele
         client.state.create(str(release), data)
     except AlreadyExists:
         log.warning(
-            "%s: another process of %s has answered meanwhile, and its answer stands: two of them do the work twice",
+            "%s: another process of %s answered first, and its answer is kept: two processes are doing the same work",
             release,
             client.settings.id,
         )

@@ -52,11 +52,14 @@ def _account(client: Client) -> Iterator[Finding]:
     """Yield whether the privacy account is there and whole; without a budget there need be none."""
     if client.settings.budget is None:
         return
-    tried = f"privacy account of {client.settings.dataset!r} in {client.state.url}"
+    tried = f"privacy ledger of {client.settings.dataset!r} in {client.state.url}"
     try:
         Ledger(client.state, client.settings.dataset).read()
     except FedbucketError as error:
-        todo = "restore private state from its versions; for data that were never used: `fedbucket privacy open`"
+        todo = (
+            "restore private state from the bucket's object versions; for data that were never used: `fedbucket "
+            "privacy open`"
+        )
         yield Finding(check=tried, sound=False, came=str(error), todo=todo)
     else:
-        yield Finding(check=tried, sound=True, came="there, and whole")
+        yield Finding(check=tried, sound=True, came="present and intact")

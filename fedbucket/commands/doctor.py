@@ -9,7 +9,6 @@ import click
 from fedbucket.commands.terminal import FILE, plain_errors
 from fedbucket.exchange.probing import Finding
 from fedbucket.operations.doctor import diagnose
-from fedbucket.wording import count
 
 _PERIOD = 660  # seconds: the modules fire the timer every ten minutes, and an answer takes some
 _VERDICTS = {True: "ok", False: "WRONG", None: "?"}
@@ -47,5 +46,5 @@ def _table(found: Sequence[Finding]) -> str:
             lines.append(f"       → {each.todo}")
     wrong = sum(each.sound is False for each in found)
     unseen = sum(each.sound is None for each in found)
-    tail = f", {count(unseen, 'thing')} not looked at" if unseen else ""
-    return "\n".join([*lines, f"{count(wrong, 'thing')} wrong of {len(found)}{tail}"])
+    tail = f", {unseen} not checked" if unseen else ""
+    return "\n".join([*lines, f"{wrong} of {len(found)} checks failed{tail}"])

@@ -65,7 +65,9 @@ class Document(BaseModel):
             return cls.model_validate_json(data)
         except ValidationError as error:
             if (count := error.error_count()) > _LISTED:
-                raise InvalidDocument(f"{source}: {count} mistakes: this is something else than expected") from None
+                raise InvalidDocument(
+                    f"{source}: {count} mistakes: this is not the expected kind of document"
+                ) from None
             raise InvalidDocument(f"{source}: " + "; ".join(problems(error, content))) from error
 
 

@@ -17,8 +17,8 @@ REASONS: Mapping[str, str] = {
 VOID_REASONS: Mapping[str, str] = {
     "quorum": "too few clients were accepted",
     "answers": "too few clients helped to remove the masks of the sum",
-    "shares": "a client dealt no sound shares of its masks, or says so of another",
-    "norm": "the sum is larger than honest clients can make it: an update is spoiled, and nobody can see whose",
+    "shares": "a client sent invalid secret shares, or accused another client of doing so",
+    "norm": "the sum is larger than honest clients can make it: an update is corrupt, and masks hide whose",
     "stopped": "the parent stopped the federation",
 }
 """Why a round with secure aggregation was void, by a summary's `void_because`."""
@@ -27,7 +27,7 @@ AS_INTENDED, FAILED, NOT_AVERAGED, PAUSED = 0, 1, 4, 75
 """The exit statuses; 75 is what sysexits.h calls a temporary failure: the same command goes on."""
 
 _CAUSES: Mapping[str, str] = {
-    "rejected: non-finite": "NaN or infinity: take a smaller learning_rate, or look for NaN in the data",
+    "rejected: non-finite": "NaN or infinity: use a smaller learning_rate, or look for NaN in the data",
     "withdrawn": "no round was within the privacy budget",
     "absent": "the rounds closed without an answer",
     "left out": "by the strategy",
@@ -96,12 +96,12 @@ class Outcome:
             yield "No round changed the model: the learning rate is too small, or train() returns what it was given."
         if not self.measurable:
             yield (
-                "No metric of the last model is a finite number: it has diverged (take a smaller learning rate), or "
+                "No metric of the last model is a finite number: it has diverged (use a smaller learning rate), or "
                 "the metrics have no value on these test rows."
             )
         if self.void_at_last and self.reason != "void":
             last = f"last {self.void_at_last} rounds were" if self.void_at_last > 1 else "last round was"
-            yield f"The {last} void: the last model is the one before."
+            yield f"The {last} void: the last model is unchanged from the round before."
 
     @property
     def _absence(self) -> str | None:

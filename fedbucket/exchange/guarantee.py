@@ -86,7 +86,7 @@ def release_multiplier(mu: float, rounds: int, metric_multiplier: float | None =
     room = (1 / alone) ** 2 - (1 / metric_multiplier) ** 2
     if room <= 0:
         raise ValueError(
-            f"metrics.noise_multiplier: {rounds} metrics at {metric_multiplier:g} cost more than all of "
+            f"metrics.noise_multiplier: {rounds} metrics at {metric_multiplier:g} cost more than the whole of "
             f"privacy.epsilon; expected more than {alone:.3g}"
         )
     return 1 / math.sqrt(room)

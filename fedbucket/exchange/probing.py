@@ -25,9 +25,9 @@ log = logging.getLogger(__name__)
 Waker = Literal["event", "timer"]
 _HOUR = 3600.0
 _LONGEST = 60.0  # seconds: a timer's function has to do its own work in the same call, however many inboxes there are
-_MEND = "see that the settings name the right bucket; between two clouds exchange cards anew, and `terraform apply`"
-APPLY = "`terraform apply` sets the rights as they should be; a new one takes some minutes to be known"
-_AGAIN = "ask again: each answer begins with other buckets"
+_MEND = "check that the settings name the right bucket; across clouds, exchange cards again and run `terraform apply`"
+APPLY = "run `terraform apply` to correct the IAM permissions; a change can take a few minutes to propagate"
+_AGAIN = "rerun `fedbucket doctor`: each run checks the buckets in a different order"
 
 
 class Finding(Document):
@@ -77,7 +77,7 @@ class Right:
         """Try this right on a probe of that name; raises a StoreError that is not about rights."""
         tried = f"{'may' if self.granted else 'must not'} {self.act} {self.store.url}/{self.prefix}"
         if not self.granted and self.store.url.startswith("file:"):
-            return Finding(check=tried, sound=None, came="not looked at: a folder knows no rights by prefix")
+            return Finding(check=tried, sound=None, came="not checked: a local folder has no per-prefix permissions")
         try:
             try_to(self.act, self.store, self.prefix, name)
         except AccessDenied as error:
@@ -135,8 +135,11 @@ class Witness:
         until = self.clock() + _LONGEST
         for tried, url in enumerate(order):
             if tried and self.clock() > until:
-                left = f"not looked at: {len(order) - tried} of {len(order)} buckets, for {_LONGEST:.0f} s are over"
-                yield Finding(check="rights elsewhere", sound=None, came=left, todo=_AGAIN)
+                left = (
+                    f"not checked: {len(order) - tried} of {len(order)} buckets, because the time limit of "
+                    f"{_LONGEST:.0f} s was reached"
+                )
+                yield Finding(check="permissions in other buckets", sound=None, came=left, todo=_AGAIN)
                 break
             rights = by_bucket[url]
             with _told(f"open {url}") as found:  # a bucket that does not open is told of once
@@ -167,14 +170,14 @@ class Witness:
                     )
                     self.home.create(answer_key(name, waker), said.to_bytes())
         except FedbucketError as error:
-            log.error("the doctor gets no answer: %s", error)
+            log.error("could not answer the probe of `fedbucket doctor`: %s", error)
 
     def answer_waiting(self) -> None:
         """Answer the probes of the last hour that wait; nobody waits for an older one."""
         try:
             found = [info.key for info in self.home.list(keys.PROBES) if info.is_younger_than(_HOUR)]
         except FedbucketError as error:
-            log.error("the doctor gets no answer: %s", error)
+            log.error("could not answer the probe of `fedbucket doctor`: %s", error)
             return
         for name in filter(None, map(keys.asked, found)):
             if answer_key(name, self.looks_by) not in found:

@@ -85,7 +85,7 @@ def softmax_sensitivity(learning_rate: float, steps: int, declared_examples: int
     if declared_examples > _MOST_EXAMPLES:
         raise ValueError(
             f"examples: expected at most {_MOST_EXAMPLES} for several steps without noise between them, got "
-            f'{declared_examples}: take train.local_epochs = 1, or privacy.mechanism = "dp-sgd"'
+            f'{declared_examples}: set train.local_epochs = 1, or privacy.mechanism = "dp-sgd"'
         )
     exact = output_perturbation_sensitivity(
         learning_rate, SOFTMAX_LIPSCHITZ, SOFTMAX_SMOOTHNESS, steps, declared_examples, adjacency

@@ -187,8 +187,8 @@ class Participation:
             log.info("%s: the parent has requested a stop; waiting for the final model", name)
         elif self._answered_elsewhere(parent, name, newest):
             log.warning(
-                "%s: round %d is answered, and not from the private state in %s: another machine takes part as %s, or "
-                "that state was lost; end one of the two, or give both the same `state`",
+                "%s: round %d was already answered, but not from the private state in %s: another machine takes part "
+                "as %s, or that state was lost; stop one of the two, or give both the same `state`",
                 name,
                 newest,
                 self._client.state.url,
@@ -229,7 +229,7 @@ class Participation:
             try:
                 log.info("%s", self._at_end(name))
             except FedbucketError as error:
-                log.warning("%s: what the model is worth here was not measured: %s", name, error)
+                log.warning("%s: the per-client evaluation failed: %s", name, error)
 
     def _find_account(self, agreement: Agreement) -> None:
         """Raise LedgerError, before the first round opens, if privacy is agreed and there is no account."""

@@ -31,12 +31,12 @@ PRICES = Path(__file__).with_name("prices.toml")
 _CLOUDS: Mapping[str, CloudName] = {"gs": "gcp", "az": "azure"}
 _STEPS = {"parent": ("publish", "record", "aggregate"), "client": ("train", "unmask")}
 LEFT_OUT = (
-    "storage, and what versions keep of it",
+    "storage, including old object versions",
     "free allowances",
-    "what the timers' firings read while a round is open",
-    "further reads of models above some MB",
-    "bytes between regions of one cloud",
-    "cold starts, and that a cloud's processor may be slower than this run's",
+    "reads by timer invocations while a round is open",
+    "additional reads of models larger than a few MB",
+    "traffic between regions of one cloud",
+    "cold starts, and cloud processors that are slower than this run's",
 )
 
 

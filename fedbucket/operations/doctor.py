@@ -22,26 +22,27 @@ Wakes = Sequence[tuple[Store, str]]
 _LOOK = 0.5  # seconds between two looks for an answer
 _CLOCK = 60.0  # seconds that two clocks may differ: tokens and signatures bear a few minutes
 
-_NO_EVENT = "not looked at: there is no inbox, or no federation has begun"
+_NO_EVENT = "not checked: there is no inbox, or no federation has started"
 _EITHER = "the event subscription or the queue is missing, or the function fails"
-_FAILS = "somebody is told of new objects, so the function fails, or serves another bucket"
+_FAILS = "the event subscription exists, so the function fails or serves another bucket"
 _NOT_DEPLOYED = (
     "expected a deployment's settings, with `bucket` (a parent's) or `state` (a client's): "
     "`terraform output -raw settings > deployed.toml` writes them, then `fedbucket doctor deployed.toml`"
 )
-_SILENT = "have them answer first: those of an earlier package never do, nor those that serve another bucket"
+_SILENT = "fix the triggers first; functions from an older package, or for another bucket, never answer"
 
 _GUIDE = {
     "gs": {
-        "event": "`gcloud pubsub subscriptions list` has one named …-objects; the log of …-on-object says what fails",
-        "timer": "`gcloud scheduler jobs list` has one named …-timer; the log of …-on-timer says what fails",
+        "event": "`gcloud pubsub subscriptions list` should list one named …-objects; the log of …-on-object shows the "
+        "error",
+        "timer": "`gcloud scheduler jobs list` should list one named …-timer; the log of …-on-timer shows the error",
         "alerts": "`gcloud monitoring policies list`",
         "versions": "`gcloud storage buckets update BUCKET --versioning`",
     },
     "az": {
-        "event": "`az eventgrid system-topic list` has a topic, and `az storage queue list` a queue named objects; "
-        "Application Insights says what on_object fails at",
-        "timer": "`az functionapp function list` has one named on_timer; Application Insights says what fails",
+        "event": "`az eventgrid system-topic list` should list a topic, `az storage queue list` the queue objects; "
+        "Application Insights shows the errors of on_object",
+        "timer": "`az functionapp function list` should list one named on_timer; Application Insights shows the error",
         "alerts": "`az monitor scheduled-query list`",
         "versions": "`az storage account blob-service-properties update --enable-versioning`",
     },
@@ -72,7 +73,7 @@ class Visit:
     def look(self, check: str) -> str:
         """Return what a person types to look closer."""
         scheme = scheme_of(self.home.url)
-        return _GUIDE.get(scheme.name if scheme else "", {}).get(check, "look at the functions and their log")
+        return _GUIDE.get(scheme.name if scheme else "", {}).get(check, "check the functions and their logs")
 
 
 def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[str], None]) -> list[Finding]:
@@ -134,7 +135,8 @@ def _check_deployed(home: Store) -> None:
         ) from None
     except AccessDenied:
         raise SettingsError(
-            home.url, ["somebody else's bucket, or yours under another login: see who you are"]
+            home.url,
+            ["access denied: check the bucket's name, and that you are logged in with an identity that may list it"],
         ) from None
 
 
@@ -156,7 +158,7 @@ def _wait(visit: Visit, announce: Callable[[str], None]) -> None:
     """Wait for the functions' answers: no longer than the timer's period."""
     until = time.monotonic() + visit.wait
     wanted: set[Waker] = {"event", "timer"} if visit.wakes else {"timer"}
-    announce(f"waiting for {' and '.join(sorted(wanted))}, for {visit.wait} s at most")
+    announce(f"waiting for {' and '.join(sorted(wanted))} triggers, for up to {visit.wait} s")
     while wanted - set(visit.answers) and time.monotonic() < until:
         for waker in wanted - set(visit.answers):
             if exists(visit.home, key := answer_key(visit.probe, waker)):
@@ -174,42 +176,44 @@ def _clocks(visit: Visit) -> Iterator[Finding]:
     now = visit.home.stat(keys.probe("", visit.probe)).now
     off = {"this machine": time.time() - now}
     for waker, answer in visit.answers.items():
-        off[f"the function of the {waker}"] = answer.time - visit.home.stat(answer_key(visit.probe, waker)).created
+        off[f"the {waker} function"] = answer.time - visit.home.stat(answer_key(visit.probe, waker)).created
     for whose, seconds in off.items():
-        todo = "" if abs(seconds) < _CLOCK else "set the clock that is wrong: `timedatectl set-ntp true`"
+        todo = "" if abs(seconds) < _CLOCK else "synchronize the clock: `timedatectl set-ntp true`"
         yield Finding(check=f"clock of {whose}", sound=not todo, came=f"{seconds:+.0f} s from the bucket's", todo=todo)
 
 
 def _versions(visit: Visit) -> Iterator[Finding]:
     if not isinstance(visit.home, CloudStore):
         return
-    tried, todo = f"versions in {visit.home.url}", visit.look("versions")
+    tried, todo = f"versioning in {visit.home.url}", visit.look("versions")
     try:
         found = visit.home.protection(keys.probe("", visit.probe))
     except AccessDenied as error:
-        yield Finding(check=tried, sound=None, came=f"not looked at: {error}", todo="ask somebody who owns the bucket")
+        yield Finding(check=tried, sound=None, came=f"not checked: {error}", todo="ask the bucket's owner to check it")
         return
     came = {"versions": found.versions, "days of soft delete": found.soft_delete, "of retention": found.retention}
     said = ", ".join(f"{name}: {value}" for name, value in came.items() if value is not None)
     sound = None if found.versions is None else found.versions or bool(found.retention)
-    yield Finding(check=tried, sound=sound, came=said or "not told", todo="" if sound else todo)
+    yield Finding(check=tried, sound=sound, came=said or "not reported", todo="" if sound else todo)
 
 
 def _woken(visit: Visit) -> Iterator[Finding]:
     if not visit.wakes:
-        yield Finding(check="woken by the event", sound=None, came=_NO_EVENT)
+        yield Finding(check="event trigger", sound=None, came=_NO_EVENT)
     for waker in ("event", "timer") if visit.wakes else ("timer",):
-        tried = f"woken by the {waker}"
+        tried = f"{waker} trigger"
         if waker in visit.answers:
-            yield Finding(check=tried, sound=True, came="the function has answered")
+            yield Finding(check=tried, sound=True, came="the function answered")
             continue
         if any(answer.by_schedule for answer in visit.answers.values()):
-            yield Finding(check=tried, sound=None, came="no event starts a job in Google Cloud: its schedule does")
+            yield Finding(
+                check=tried, sound=None, came="in Google Cloud, jobs are started by their schedule, not by events"
+            )
             continue
         missing = _missing(visit) if waker == "event" else None
         why, todo = f"no answer within {visit.wait} s", visit.look(waker)
         if missing:
-            why, todo = f"{why}: {missing}", "`terraform apply` makes what is missing"
+            why, todo = f"{why}: {missing}", "run `terraform apply` to create the missing resources"
         elif waker == "event":
             why = f"{why}: {_EITHER if missing is None else _FAILS}"
         yield Finding(check=tried, sound=False, came=why, todo=todo)
@@ -227,20 +231,23 @@ def _packages(visit: Visit) -> Iterator[Finding]:
     for waker, answer in visit.answers.items():
         same = answer.package == visit.package
         todo = (
-            "" if same else "`fedbucket package`, then `terraform apply`; or use the fedbucket that made the functions"
+            ""
+            if same
+            else "run `fedbucket package`, then `terraform apply`; or use the fedbucket version that built the "
+            "functions"
         )
-        came = answer.package if same else f"{answer.package}, this fedbucket makes {visit.package}"
-        yield Finding(check=f"package of the function of the {waker}", sound=same, came=came, todo=todo)
+        came = answer.package if same else f"{answer.package}, but the installed fedbucket builds {visit.package}"
+        yield Finding(check=f"package of the {waker} function", sound=same, came=came, todo=todo)
 
 
 def _alerts(visit: Visit) -> Iterator[Finding]:
     told = {
-        True: ("made with the deployment; whether mail arrives is not looked at", ""),
+        True: ("created by the deployment; email delivery is not checked", ""),
         False: (
-            "off: nobody is told of a failure",
-            "`alerts = true` and `alert_emails` in the module's block of main.tf",
+            "off: nobody is notified of failures",
+            "set `alerts = true` and `alert_emails` in the module's block of main.tf",
         ),
-        None: ("not looked at", visit.look("alerts")),
+        None: ("not checked", visit.look("alerts")),
     }
     for answer in list(visit.answers.values())[:1]:
         came, todo = told[answer.alerts]
@@ -250,7 +257,7 @@ def _alerts(visit: Visit) -> Iterator[Finding]:
 def _rights(visit: Visit) -> Iterator[Finding]:
     """Yield what the functions found out about themselves; all are one identity, so one of them tells."""
     if not visit.answers:
-        yield Finding(check="rights of the functions", sound=None, came="not looked at", todo=_SILENT)
+        yield Finding(check="IAM permissions of the functions", sound=None, came="not checked", todo=_SILENT)
     for answer in list(visit.answers.values())[:1]:
         yield from answer.findings
 

@@ -99,7 +99,7 @@ def _poll(parent: Parent, announced: dict[str, int | None]) -> dict[str, list[Fa
         failures = _sweep_federation(parent, name)
         newest = newest_model(parent.store, name)
         if announced.get(name, -1) != newest:
-            log.info("%s: %s", name, "not started yet" if newest is None else f"model {newest} is there")
+            log.info("%s: %s", name, "not started yet" if newest is None else f"model {newest} is published")
         announced[name] = newest
         if failures or not exists(parent.store, str(keys.Finished(name))):
             unfinished[name] = failures

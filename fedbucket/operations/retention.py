@@ -107,7 +107,7 @@ def _record(store: Store, federation: str, round_: int, updates: Sequence[Object
         except Refused as error:  # what nobody can read was not averaged
             if update.key in members:
                 raise
-            log.warning("%s stays: it cannot be read, and so not be recorded: %s", update.key, error)
+            log.warning("%s is kept: it cannot be read, so its removal cannot be recorded: %s", update.key, error)
     return Pruned(federation=federation, round=round_, removed=tuple(removed))
 
 

@@ -30,8 +30,9 @@ log = logging.getLogger(__name__)
 _ZIPS = (b"PK\x03\x04", b"PK\x05\x06")  # how a zip begins, and with it what NumPy and PyTorch save; an empty one last
 _ONE_ARRAY, _OLD_CHECKPOINT = b"\x93NUMPY", b"\x80\x02\x8a\x0a"  # a .npy, and a .pt of before PyTorch 1.6
 _CONVERT = (
-    'make a safetensors file of it by python -c "import torch, safetensors.torch as s; '
-    "s.save_file(torch.load('FILE.pt', weights_only=True), 'weights.safetensors')\", which runs nothing that it holds"
+    'convert it to safetensors with python -c "import torch, safetensors.torch as s; '
+    "s.save_file(torch.load('FILE.pt', weights_only=True), 'weights.safetensors')\", which executes no code from the "
+    "file"
 )
 _WIDEST = 8  # bytes of a number
 _SHOWN = 3  # columns in a sentence
@@ -48,7 +49,7 @@ def given_weights(path: Path) -> dict[str, NDArray[Any]]:
     try:
         data = path.read_bytes()
         if data.startswith(_ONE_ARRAY):
-            raise InvalidTensorFile("this is one array without a name: save all with numpy.savez")
+            raise InvalidTensorFile("this is one array without a name: save named arrays with numpy.savez")
         if data.startswith(_OLD_CHECKPOINT):
             raise InvalidTensorFile(f"this is a PyTorch checkpoint, which can hold code: {_CONVERT}")
         if data.startswith(_ZIPS):
@@ -58,11 +59,11 @@ def given_weights(path: Path) -> dict[str, NDArray[Any]]:
     except InvalidTensorFile as error:
         raise InvalidTensorFile(f"{path}: expected a safetensors file to start from: {error}") from error
     if unfit := [name for name, tensor in sorted(weights.items()) if not np.isfinite(tensor).all()]:
-        raise InvalidTensorFile(f"{path}: expected finite weights to start from, got others in {unfit}")
+        raise InvalidTensorFile(f"{path}: expected finite weights to start from, got NaN or infinity in {unfit}")
     if not layout.count_floating(weights):
         kinds = {name: f"{each.dtype}{'' if each.size else ', empty'}" for name, each in sorted(weights.items())}
         held = ", ".join(f"{name} ({kind})" for name, kind in kinds.items()) or "no tensor at all"
-        raise InvalidTensorFile(f"{path}: expected weights to train, which are floating, got {held}")
+        raise InvalidTensorFile(f"{path}: expected floating-point weights to train, got {held}")
     if "federation" in metadata:  # a model of ours has all names, and a federation may be called "weight"
         return weights
     # safetensors.torch.save_model leaves out all names of a tied weight but one, and notes them: left out → kept.
@@ -80,10 +81,10 @@ def _archived(data: bytes) -> dict[str, NDArray[Any]]:
     except InvalidTensorFile:
         raise
     except Exception as error:  # of any kind: a damaged zip fails in zlib, in zipfile or in NumPy's tokenizer
-        raise InvalidTensorFile(f"a zip that is no archive of arrays: {error}") from error
+        raise InvalidTensorFile(f"a zip file that is not a NumPy archive: {error}") from error
     if others := [name for name, each in found.items() if each.dtype.kind not in "biuf" or each.itemsize > _WIDEST]:
         raise InvalidTensorFile(
-            f"expected numbers of at most 64 bits, got something else in {', '.join(others)}: leave that out"
+            f"expected numbers of at most 64 bits, got something else in {', '.join(others)}: remove those arrays"
         )
     return {name: each.astype(each.dtype.newbyteorder("="), copy=False) for name, each in found.items()}
 
@@ -94,7 +95,7 @@ def given_model(path: Path, settings: FederationSettings) -> bytes:
         return first_table_model(settings, path)
     weights = given_weights(path)
     if "arr_0" in weights:
-        raise InvalidTensorFile(f"{path}: has numbers in place of names: name the task, which knows them, with --task")
+        raise InvalidTensorFile(f"{path}: has numbers in place of names: pass --task, which supplies the names")
     return layout.dump(weights, {"federation": settings.name, "round": "0"} | _base(path.read_bytes()))
 
 
@@ -190,15 +191,15 @@ def learned_without_noise(settings: FederationSettings) -> str | None:
     named = ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")
     return (
         f"table.learned: the ranges or levels of {named} come from data, and no ε covers them: let `fedbucket "
-        "statistics` replace them, or agree on public ones and take the names out"
+        "statistics` replace them, or agree on public ones and remove the names from table.learned"
     )
 
 
 def other_than(store: Store, settings: FederationSettings) -> str:
     """Return what differs between the federation of that name in `store` and the one with these settings."""
     if found := differences(settings, read_settings(store, settings.name)):
-        return "other settings than these: " + "; ".join(found)
-    return "another first model than this one, with the same settings"
+        return "different settings: " + "; ".join(found)
+    return "the same settings but a different initial model"
 
 
 def start(store: Store, settings: FederationSettings, model: bytes) -> list[str]:
@@ -216,7 +217,7 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> list[str]
         rounds.start(store, settings, model)
     except DifferentContent as error:
         raise DifferentContent(
-            f"{error}: {settings.name} was begun with {other_than(store, settings)}; a federation is never changed: "
-            "give this one another name"
+            f"{error}: {settings.name} was started with {other_than(store, settings)}; a federation cannot be "
+            "changed: give this one another name"
         ) from error
     return [str(keys.Settings(settings.name)), str(keys.Model(settings.name, 0))]

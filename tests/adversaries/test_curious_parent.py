@@ -181,7 +181,7 @@ def test_an_upload_that_is_forged_to_name_an_unknown_entry_stops_the_client_and_
     """With it two parents can find out whether two clients keep one account: not prevented."""
     federation = Private(agreed("client")).opened()
     federation.upload("alder", 1, update_file(FIRST, "alder", 1, ledger="f" * 64))
-    with pytest.raises(LedgerError, match="is in no account"):
+    with pytest.raises(LedgerError, match="is missing from the privacy ledger"):
         federation.train()
     assert federation.charges() == []
     federation.train("birch")

@@ -99,5 +99,8 @@ def test_a_client_that_is_left_out_neither_trains_nor_pays_and_holds_up_nobody(
     assert federation.learners["birch"].calls == [0]
     birch = federation.client("birch")
     assert [charge.round for charge in Ledger(birch.state, birch.settings.dataset).charges(settings.sha256)] == [0]
-    assert "birch is left out after a dispute about masks; it does not train, and pays nothing" in caplog.text
+    assert (
+        "birch is excluded after a secure aggregation dispute; it does not train and spends no privacy budget"
+        in caplog.text
+    )
     assert federation.clock.now - began < settings.secure_aggregation.unmask_deadline + settings.round.deadline

@@ -55,13 +55,16 @@ def first(true: Outcome, count: int) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        (lambda true: VOID, "is not what the answers that it names give"),
-        (lambda true: VOID | {"answers": first(true, 3)}, "leaves out answers that were there, of doug, elm"),
-        (lambda true: VOID | {"answers": {}}, "leaves out answers that were there"),
-        (other_secrets, "other secrets of masks"),
-        (lambda true: {"answers": true.answers | {"elm": "0" * 64}}, "the answers of elm are not there"),
-        (lambda true: {"disputes": (("cedar", "doug"),)}, "is not what the answers that it names give"),
-        (lambda true: {"faulty": ("doug",)}, "is not what the answers that it names give"),
+        (lambda true: VOID, "differs from the outcome recomputed from the answers that it lists"),
+        (lambda true: VOID | {"answers": first(true, 3)}, "omits answers that were available, from doug, elm"),
+        (lambda true: VOID | {"answers": {}}, "omits answers that were available"),
+        (other_secrets, "mask secrets that do not match"),
+        (lambda true: {"answers": true.answers | {"elm": "0" * 64}}, "the answers of elm are missing"),
+        (
+            lambda true: {"disputes": (("cedar", "doug"),)},
+            "differs from the outcome recomputed from the answers that it lists",
+        ),
+        (lambda true: {"faulty": ("doug",)}, "differs from the outcome recomputed from the answers that it lists"),
     ],
 )
 def test_a_false_outcome_of_a_sound_round_is_found(change: Callable[[Outcome], dict[str, Any]], problem: str) -> None:
@@ -83,7 +86,10 @@ def test_a_false_outcome_of_a_sound_round_is_found(change: Callable[[Outcome], d
 )
 def test_a_parent_that_blames_another_is_found(change: Callable[[Outcome], dict[str, Any]]) -> None:
     verdict = ended(answered("alder", "cedar", "elm"), change)
-    assert (verdict.verdict, "is not what the answers that it names give" in verdict.detail) == ("bad", True)
+    assert (
+        verdict.verdict,
+        "differs from the outcome recomputed from the answers that it lists" in verdict.detail,
+    ) == ("bad", True)
 
 
 @pytest.mark.parametrize("sealed_nothing_for", [(), ("alder", "cedar", "elm")])
@@ -100,4 +106,4 @@ def test_an_answer_that_is_replaced_after_the_outcome_stops_no_round_and_is_name
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert len(federation.models) == 2
     (verdict,) = verify(federation.parent_bucket, "orchard")
-    assert (verdict.verdict, "the answers of alder are not there" in verdict.detail) == ("bad", True)
+    assert (verdict.verdict, "the answers of alder are missing" in verdict.detail) == ("bad", True)

@@ -48,4 +48,4 @@ def test_who_spoils_every_sum_ends_the_run_after_three_rounds_for_which_the_othe
     ending = federation.ending()
     assert (ending.reason, ending.round) == ("void", 3)
     found = status(federation.parent_bucket, "orchard").last_void
-    assert found == "the sum is larger than honest clients can make it: an update is spoiled, and nobody can see whose"
+    assert found == "the sum is larger than honest clients can make it: an update is corrupt, and masks hide whose"

@@ -52,7 +52,7 @@ def test_a_byte_that_was_changed_under_the_same_version_is_never_read(bucket: Bu
     found, sound = HashedObject(bucket, "a"), bucket.read("a")
     for place in (0, 63, 64, SIZE - 1):
         forge(bucket, sound[:place] + bytes([sound[place] ^ 1]) + sound[place + 1 :])
-        with pytest.raises(VersionMismatch, match="other bytes than when it was hashed"):
+        with pytest.raises(VersionMismatch, match="changed after it was hashed"):
             read(found, place, 1)
     forge(bucket, sound)
     assert read(found, 0, SIZE) == sound

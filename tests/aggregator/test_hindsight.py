@@ -53,9 +53,9 @@ def test_what_the_settings_give_is_good() -> None:
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (with_cedar(num_examples=10**9), "examined again it is accepted with"),
-        (with_cedar(norm=1e-9), "examined again it is accepted with"),
-        (with_cedar(metrics={"accuracy": 1.0}), "examined again it is accepted with"),
+        (with_cedar(num_examples=10**9), "validated again, it is accepted with"),
+        (with_cedar(norm=1e-9), "validated again, it is accepted with"),
+        (with_cedar(metrics={"accuracy": 1.0}), "validated again, it is accepted with"),
         (lambda cohort: cohort.model_copy(update={"members": cohort.members * 2}), "by the rules of [round]"),
         (lambda cohort: cohort.model_copy(update={"members": cohort.members[::-1]}), "by the rules of [round]"),
         (
@@ -84,7 +84,7 @@ def test_a_sound_update_that_was_rejected_is_found() -> None:
         ),
         federation,
     )
-    assert "its receipt has it: rejected, norm; examined again it is accepted" in found.detail
+    assert "its receipt: rejected, norm; validated again, it is accepted" in found.detail
 
 
 def lie_about_cedar(federation: Federation, outcome: str) -> list[Verdict]:
@@ -99,14 +99,14 @@ def lie_about_cedar(federation: Federation, outcome: str) -> list[Verdict]:
 
 def test_a_withdrawal_that_nobody_sent_is_found() -> None:
     (found,) = lie_about_cedar(Federation(federation_settings(rounds=1)).run(), "withdrawn")
-    assert "cedar has no answer in the bucket, and a receipt that calls it withdrawn" in found.detail
+    assert "cedar has no answer in the bucket, but has a receipt with the outcome withdrawn" in found.detail
 
 
 def test_a_rejected_update_that_was_removed_without_record_is_found() -> None:
     federation = Federation(federation_settings(rounds=1)).run()
     federation.parent_bucket.remove(str(keys.Answer("orchard", "cedar", 0)))
     (found,) = lie_about_cedar(federation, "rejected")
-    assert "cedar has no answer in the bucket, and a receipt that calls it rejected" in found.detail
+    assert "cedar has no answer in the bucket, but has a receipt with the outcome rejected" in found.detail
 
 
 @pytest.mark.parametrize("gone", [(3,), (2, 3), (1, 2, 3)])
@@ -124,7 +124,7 @@ def test_a_run_under_way_that_has_lost_a_model_is_bad() -> None:
     for key in (keys.Model("orchard", 3), keys.Model("orchard", 2)):
         federation.parent_bucket.remove(str(key))
     last = list(verify(federation.parent_bucket, "orchard"))[-1]
-    assert (last.verdict, last.detail) == ("bad", "round 2 has begun, and there is no model 2: models are missing")
+    assert (last.verdict, last.detail) == ("bad", "round 2 has started, but there is no model 2: models are missing")
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_an_end_that_does_not_fit_the_last_model_is_bad(change: dict[str, str], 
     federation.parent_bucket.replace(key, federation.ending().model_copy(update=change).to_bytes())
     found = list(verify(federation.parent_bucket, "orchard"))
     assert [verdict.verdict for verdict in found] == ["good", "good", "good", "bad"]
-    assert found[-1].detail.startswith(f"{key} does not fit the settings and the last model: {said}")
+    assert found[-1].detail.startswith(f"{key} does not match the settings and the last model: {said}")
 
 
 def test_settings_that_were_changed_after_the_run_are_bad() -> None:

@@ -55,7 +55,7 @@ def test_one_round_that_averaged_a_client_is_enough_for_it():
     federation.instead = {(client, round_): lambda: None for client in CLIENTS for round_ in (1, 2)}
     outcome = status(federation.run().parent_bucket, "orchard").outcome
     assert (outcome.never_averaged, outcome.exit_status) == ({}, 0)
-    assert outcome.warning == "The last 2 rounds were void: the last model is the one before."
+    assert outcome.warning == "The last 2 rounds were void: the last model is unchanged from the round before."
 
 
 def test_where_no_round_was_averaged_nothing_was_learned():
@@ -253,7 +253,7 @@ def test_a_round_whose_updates_were_removed_on_record_is_pruned_and_the_others_a
         federation.parent_bucket.remove(member.key)
     found = list(verify(federation.parent_bucket, "orchard"))
     assert [verdict.verdict for verdict in found] == ["good", "pruned", "good"]
-    assert found[1].detail.startswith("3 of 3 updates were removed, as orchard/rounds/000001/pruned.json says")
+    assert found[1].detail.startswith("3 of 3 updates were removed, as recorded in orchard/rounds/000001/pruned.json")
     assert sha256(federation.models[2]) in found[1].detail
 
 

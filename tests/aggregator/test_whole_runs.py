@@ -380,7 +380,7 @@ def test_a_ticket_that_is_not_the_rounds_is_told_by_every_sweep_until_it_is_repl
     for firing in range(2):
         with pytest.raises(ExceptionGroup) as caught:
             sweep(instance, f"firing {firing}")
-        assert caught.group_contains(DifferentContent, match="exists with other content")
+        assert caught.group_contains(DifferentContent, match="already exists with different content")
     federation.inboxes["birch"].replace(key, federation.inboxes["alder"].read(key))
     sweep(instance, "the last firing")
 

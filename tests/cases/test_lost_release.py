@@ -99,7 +99,7 @@ def test_a_release_that_is_still_there_leaves_again_unchanged(answered: Private)
 def test_a_release_whose_charge_was_lost_from_the_end_of_the_account_does_not_leave(answered: Private) -> None:
     for number in (3, 4):
         answered.states["alder"].remove(f"{LEDGER}{number:06d}.json")
-    with pytest.raises(LedgerError, match="in no account; restore"):
+    with pytest.raises(LedgerError, match="missing from the privacy ledger; restore"):
         answered.train(round_=1)
 
 
@@ -124,7 +124,7 @@ def test_what_an_earlier_version_charged_leaves_from_its_file_or_not_at_all() ->
     assert mechanism is not None
     earlier = Spending("orchard", federation.settings.sha256, 0, "ornstein-uhlenbeck", mechanism.events)
     entry = Ledger(state, "data").charge(federation.client("alder").settings.budget, earlier)
-    with pytest.raises(LedgerError, match="is lost, and the account has charged it"):
+    with pytest.raises(LedgerError, match="is lost, but the privacy ledger has charged it"):
         federation.train()
     assert federation.uploads() == {}
     state.create(RELEASE, release := layout.dump(FIRST, {ENTRY: entry}))

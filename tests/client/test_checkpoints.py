@@ -319,7 +319,7 @@ def test_of_several_the_newest_that_is_whole_counts(tmp_path: Path, caplog: pyte
     clock = Steps()
     assert packed(case.learn(case.saves(Pace(clock)))) == whole
     assert clock.now == steps - 6
-    assert "000000/0002.safetensors in memory:// is no checkpoint" in caplog.text
+    assert "000000/0002.safetensors in memory:// is not a valid checkpoint" in caplog.text
 
 
 def test_two_invocations_that_train_for_one_round_do_each_other_no_harm(tmp_path: Path):
@@ -399,11 +399,11 @@ def test_a_checkpoint_that_cannot_be_kept_does_not_end_training(tmp_path: Path, 
     case = replace(case, state=CrashingStore(MemoryStore(lambda: 0.0), crash))
     assert packed(case.learn(case.saves(Pace(Steps(), save_every=2)))) == whole
     assert crash.crashed
-    assert "training goes on unsaved" in caplog.text
+    assert "training continues without a checkpoint" in caplog.text
 
 
 @pytest.mark.parametrize(
-    ("pace", "expected"), [({"save_every": 0}, None), ({"stop_after": 0}, "no number is left; a longer time_limit")]
+    ("pace", "expected"), [({"save_every": 0}, None), ({"stop_after": 0}, "checkpoints; raise time_limit")]
 )
 def test_after_the_last_number_nothing_more_is_saved(pace: dict[str, float], expected: str | None):
     state = MemoryStore(lambda: 0.0)
@@ -460,7 +460,7 @@ def uploaded(federation: Federation) -> bool:
 
 def test_what_outlives_the_time_limit_is_gone_on_with_when_the_event_comes_again():
     federation, learn = stepping(seconds=TIME_LIMIT * 0.3)
-    with pytest.raises(TrainingPaused, match=r"round 0 of orchard: training is saved after 18 s; the next invocation"):
+    with pytest.raises(TrainingPaused, match=r"round 0 of orchard: checkpoint saved after 18 s; the next invocation"):
         federation.deliver(TICKET)
     assert learn.steps == 3
     with pytest.raises(TrainingPaused):

@@ -43,11 +43,19 @@ OBJECTIONS = {
     "another mechanism": (
         PLAIN,
         asked(PLAIN, mechanisms=("dp-sgd",)),
-        r"privacy.mechanism is 'none', agreed are \['dp-sgd'\]",
+        r"privacy.mechanism is 'none', but the agreement allows \['dp-sgd'\]",
     ),
-    "too many rounds": (PLAIN, asked(PLAIN, max_rounds=2), "rounds is 3, agreed are at most 2"),
-    "too many examples": (PLAIN, asked(PLAIN, max_examples=49), "examples of birch is 50, agreed are at most 49"),
-    "shared metrics": (OPEN, asked(OPEN, share_metrics=False), "metrics.share is 'open', share_metrics is not agreed"),
+    "too many rounds": (PLAIN, asked(PLAIN, max_rounds=2), "rounds is 3, but the agreement allows at most 2"),
+    "too many examples": (
+        PLAIN,
+        asked(PLAIN, max_examples=49),
+        "examples of birch is 50, but the agreement allows at most 49",
+    ),
+    "shared metrics": (
+        OPEN,
+        asked(OPEN, share_metrics=False),
+        "metrics.share is 'open', but the agreement does not set share_metrics",
+    ),
     "a roster without it": (
         federation_settings(("alder", "cedar")),
         asked(federation_settings(("alder", "cedar"))),
@@ -56,23 +64,23 @@ OBJECTIONS = {
     "more ε than it agreed to": (
         NOISED,
         asked(NOISED, max_epsilon=7.9),
-        "privacy.epsilon is 8 .*unit: one client, replace-one.* agreed are at most 7.9",
+        "privacy.epsilon is 8 .*unit: one client, replace-one.* but the agreement allows at most 7.9",
     ),
     "more ε at its own δ than it agreed to": (
         LAX,
         at_delta(asked(LAX, max_epsilon=12.8), 1e-5),
-        r"privacy.epsilon is 8 .*δ = 0.01\), which is ε = 12\.87 at the budget's δ = 1e-05, agreed are at most 12.8 ",
+        r"privacy.epsilon is 8 .*δ = 0.01\), which is ε = 12\.87 at the budget's δ = 1e-05.* at most 12.8 ",
     ),
     "an ε that nobody can tell at its own δ": (
         LAX_STEPS,
         at_delta(asked(LAX_STEPS, max_epsilon=1e6), 1e-5),
-        r"at the budget's δ = 1e-05, DP-SGD does not tell: expected that δ",
+        r"DP-SGD cannot convert that to the budget's δ = 1e-05: expected the same δ",
     ),
     "an ε that it never limited": (NOISED, asked(NOISED, max_epsilon=None), "max_epsilon is not set.* ε = 8"),
     "spending without a budget": (
         NOISED,
         asked(NOISED).model_copy(update={"budget": None}),
-        r"no \[budget\]: nothing may be spent",
+        r"no \[budget\]: add one to allow privacy spending",
     ),
     "another unit than that of its budget": (
         NOISED,
@@ -152,7 +160,7 @@ def test_what_sampled_steps_keep_at_a_smaller_delta_they_keep_at_a_greater():
 def test_settings_that_name_another_federation_than_the_agreement_are_refused():
     other = federation_settings(name="apiary")
     own = asked(other, federation="orchard")
-    with pytest.raises(ConsentRefused, match="settings are of 'apiary', the agreement is on 'orchard'"):
+    with pytest.raises(ConsentRefused, match="settings are for 'apiary', but the agreement is for 'orchard'"):
         consent.check(own, "orchard", other)
 
 

@@ -76,7 +76,9 @@ def test_a_world_writable_folder_is_refused_with_the_command_that_closes_it(tmp_
     folder = tmp_path / "private state"
     FileStore(folder).create(KEY, b"weights without noise")
     folder.chmod(mode)
-    with pytest.raises(SettingsError, match=f"for its owner alone, got mode {mode:o}: chmod -R go= ") as refused:
+    with pytest.raises(
+        SettingsError, match=f"that only its owner can access, got mode {mode:o}: chmod -R go= "
+    ) as refused:
         open_state(folder.as_uri())
     subprocess.run(shlex.split(str(refused.value).partition(f"{mode:o}: ")[2]), check=True)
     assert open_state(folder.as_uri()).read(KEY) == b"weights without noise"

@@ -166,7 +166,7 @@ def test_a_new_federation_under_an_old_name_is_refused_and_gets_nothing_of_the_o
     other = settings.model_copy(update={"rounds": settings.rounds + 1})
     again = opened(FederationSettings.from_bytes(other.to_bytes(), "federation.json"))
     again.states["birch"] = federation.states["birch"]
-    with pytest.raises(ConsentRefused, match="a new federation takes a new name"):
+    with pytest.raises(ConsentRefused, match="a new federation needs a new name"):
         again.deliver(TICKET)
     assert not uploaded(again)
 
@@ -193,7 +193,7 @@ def test_two_clients_cannot_share_a_private_state(withdrawn: bool):
     if withdrawn:
         data = Withdrawal(federation="orchard", round=0, client="alder").to_bytes()
     keep(federation, str(keys.Release("orchard", 0, withdrawn)), data)
-    with pytest.raises(SettingsError, match="holds what alder has released; give each client a state of its own"):
+    with pytest.raises(SettingsError, match="holds the releases of alder; give each client its own state"):
         federation.deliver(TICKET)
     assert not uploaded(federation)
 
@@ -483,7 +483,7 @@ def test_a_client_reads_each_entry_of_its_account_once_in_a_training():
 def test_with_its_account_lost_a_client_releases_nothing():
     federation = opened(NOISED)
     federation.states["birch"] = Bucket(federation.clock)
-    with pytest.raises(LedgerError, match="has no account"):
+    with pytest.raises(LedgerError, match="has no privacy ledger"):
         federation.deliver(TICKET)
     assert answers(federation.states["birch"]) == {}
     assert federation.learners["birch"].calls == []
@@ -514,7 +514,7 @@ def test_what_was_released_stays_at_home_while_its_entry_in_the_account_is_lost(
     for key, data in contents(whole).items():
         if key != "ledger/data/000001.json":
             federation.states["birch"].create(key, data)
-    with pytest.raises(LedgerError, match="is in no account"):
+    with pytest.raises(LedgerError, match="is missing from the privacy ledger"):
         federation.deliver(TICKET)
     assert federation.uploads() == {}
     federation.states["birch"] = whole  # restored

@@ -162,7 +162,7 @@ def test_verify_finds_a_changed_model(finished: Path, tmp_path: Path) -> None:
     found = json.loads(fedbucket("verify", tmp_path / "copy", "--json", cwd=tmp_path, status=1).stdout)
     bad = {row["round"]: row["detail"] for row in found["rounds"] if row["verdict"] == "bad"}
     assert "the model has SHA-256" in bad.pop(1)
-    assert "is not as its receipt has it" in bad.pop(2)  # how far it is from the model that its round began with
+    assert "does not match its receipt" in bad.pop(2)  # how far it is from the model that its round began with
     assert not bad
 
 
@@ -281,7 +281,7 @@ def test_a_run_starts_from_given_weights(finished: Path) -> None:
     again = ("run", "clinic/federation.toml", "--out", "runs/init", "--init", given)
     fedbucket(*again, cwd=finished)
     other = finished / "runs" / "init" / "model.safetensors"
-    assert "another first model" in fedbucket(*again[:-1], other, cwd=finished, status=1).stderr
+    assert "a different initial model" in fedbucket(*again[:-1], other, cwd=finished, status=1).stderr
 
 
 @pytest.mark.lengthy
@@ -289,7 +289,7 @@ def test_other_settings_do_not_take_over_a_run(tmp_path: Path) -> None:
     federation = new_federation(tmp_path)
     fedbucket("run", federation, cwd=tmp_path)
     federation.write_text(federation.read_text().replace("learning_rate = 0.5", "learning_rate = 0.25"))
-    assert "other settings" in fedbucket("run", federation, cwd=tmp_path, status=1).stderr
+    assert "different settings" in fedbucket("run", federation, cwd=tmp_path, status=1).stderr
 
 
 @pytest.mark.lengthy

@@ -105,7 +105,7 @@ def test_sigterm_saves_the_training_and_the_next_try_goes_on_with_it(own: Own) -
     assert (status, outcome) == (75, "paused"), said
     status, outcome, said = run(own)
     assert (status, outcome) == (0, "done"), said
-    assert "goes on from checkpoint 0" in said
+    assert "resumes from checkpoint 0" in said
 
 
 def test_the_doctor_expects_no_event_where_only_a_schedule_starts_jobs(tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_the_doctor_expects_no_event_where_only_a_schedule_starts_jobs(tmp_path:
         status, outcome, said = run(own, CLOUD_RUN_JOB="alder-job")
         assert (status, outcome) == (0, "done"), said
         found = {each["check"]: each["sound"] for each in json.loads(asked.result().stdout)}
-    assert (found["woken by the timer"], found["woken by the event"]) == (True, None)
+    assert (found["timer trigger"], found["event trigger"]) == (True, None)
 
 
 def test_what_a_person_must_mend_is_a_failure(own: Own) -> None:

@@ -195,7 +195,7 @@ def test_with_state_and_data_in_s3_a_killed_process_goes_on_to_the_same_models(t
         await_that(own.sweep_parent, process)
         said = process.communicate(timeout=PATIENCE)[1]
         assert process.returncode == 0, said
-    assert re.search(r"round 0 of orchard goes on from checkpoint \d", said)
+    assert re.search(r"round 0 of orchard resumes from checkpoint \d", said)
     assert "orchard: finished after 2 rounds" in said
     assert own.models() == expected
 
@@ -317,12 +317,15 @@ def test_two_machines_of_one_client_are_told_of_each_other(caplog: pytest.LogCap
 
     part = Participation(replace(one, learn=meanwhile), alone=True)
     assert part.look()
-    assert "another process of birch has answered meanwhile, and its answer stands" in caplog.text
+    assert "another process of birch answered first, and its answer is kept" in caplog.text
     assert "another machine" not in caplog.text
     elsewhere = Participation(replace(one, state=MemoryStore(federation.clock)), alone=True)
     for _ in range(2):
         assert elsewhere.look()
-    assert caplog.text.count("round 0 is answered, and not from the private state in memory://: another machine") == 1
+    assert (
+        caplog.text.count("round 0 was already answered, but not from the private state in memory://: another machine")
+        == 1
+    )
 
 
 def test_a_task_that_fails_is_tried_again_only_after_the_time_limit_and_a_store_at_once():
@@ -386,7 +389,7 @@ def test_executions_that_are_told_to_end_go_on_at_once_to_the_bytes_of_one_left_
     own.start()
     for execution in range(3):
         with own.running("--once", seconds_a_step=0.1) as process:
-            said_until(process, "goes on from checkpoint" if execution else "training")
+            said_until(process, "resumes from checkpoint" if execution else "training")
             process.send_signal(signal.SIGTERM)
             said = process.communicate(timeout=PATIENCE)[1]
         assert process.returncode == 75, said
@@ -423,7 +426,7 @@ def test_a_federation_that_was_not_agreed_to_is_refused_once_with_what_to_do(tmp
 def test_without_an_account_it_says_how_to_open_one_before_any_round_is_open(tmp_path: Path):
     status, said = Own(tmp_path, PRIVATE).run()
     assert status == 1
-    assert "data set 'data' has no account" in said
+    assert "data set 'data' has no privacy ledger" in said
     assert "`fedbucket privacy open`" in said
 
 

@@ -344,7 +344,7 @@ def test_a_learning_rate_at_which_all_diverge_is_no_success(clinic: Path, said: 
     change(clinic / "local.toml", "baselines = false\n", "")
     told = said("run", "clinic/federation.toml", status=4)
     assert "No round was averaged, so nothing was learned: the last model is the first one. hospital-a" in told
-    assert "take a smaller learning_rate" in told
+    assert "use a smaller learning_rate" in told
     assert "round 1/2 void: no update was averaged" in told
     assert "accuracy" not in told
     assert "%" not in told.partition("No round was averaged")[2]
@@ -373,7 +373,8 @@ def test_noise_that_drowns_everything_is_said_with_the_epsilon_from_which_someth
     protect_examples(clinic, epsilon=0.001)
     told = said("run", "clinic/federation.toml", status=0)
     assert re.search(
-        r"Nothing will be learned: from about ε = 0\.0\d+ on \(unit: one example, add-or-remove; δ = 1e-05\)", told
+        r"be learned.* from about ε = 0\.0\d+ \(unit: one example, add-or-remove; δ = 1e-05\)",
+        told,
     )
 
 
@@ -406,16 +407,14 @@ def test_other_settings_than_the_runs_are_named(clinic: Path, said: Said) -> Non
     said("run", "clinic/federation.toml", status=0)
     change(clinic / "federation.toml", "learning_rate = 0.5", "learning_rate = 0.25")
     told = said("run", "clinic/federation.toml")
-    assert (
-        "other settings than these: train.learning_rate: 0.25 here, 0.5 there; take another folder with --out" in told
-    )
+    assert "different settings: train.learning_rate: 0.25 here, 0.5 there; take another folder with --out" in told
 
 
 def test_a_setting_that_belongs_elsewhere_is_sent_there(clinic: Path, said: Said) -> None:
     change(clinic / "federation.toml", 'mechanism = "none"', 'mechanism = "none"\nepsilon = 3.0')
     append(clinic / "federation.toml", "rounds = 3\n")
     told = said("run", "clinic/federation.toml")
-    assert '"epsilon" goes with another choice in [privacy]' in told
+    assert '"epsilon" belongs to a different choice in [privacy]' in told
     assert 'client[2].rounds: no such field, got 3; "rounds" belongs at the top of the file' in told
 
 
@@ -456,7 +455,7 @@ def test_weights_in_which_nothing_can_be_trained_begin_nothing(clinic: Path, sai
     command = ("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri())
     for given, expected in (({"ids": np.arange(3)}, "got ids (int64)"), ({}, "got no tensor at all")):
         told = said(*command, "--init", weights(Path("given"), **given))
-        assert f"given: expected weights to train, which are floating, {expected}" in told
+        assert f"given: expected floating-point weights to train, {expected}" in told
     assert not Path("bucket").exists()
 
 
@@ -529,9 +528,9 @@ def test_a_file_of_another_kind_is_named_and_begins_nothing(clinic: Path, said: 
     for given, expected in {
         "text.npz": "expected numbers of at most 64 bits, got something else in classes",
         "nothing.npz": "got no tensor at all",
-        "damaged.npz": "a zip that is no archive of arrays",
+        "damaged.npz": "a zip file that is not a NumPy archive",
         "long.npz": "expected numbers of at most 64 bits, got something else in w",
-        "one.npy": "one array without a name: save all with numpy.savez",
+        "one.npy": "one array without a name: save named arrays with numpy.savez",
         "old.pt": "a PyTorch checkpoint, which can hold code",
     }.items():
         assert expected in said(*command, given)

@@ -63,12 +63,12 @@ def test_another_federation_of_that_name_is_refused_and_left_as_it_is(folder: Pa
     weights = folder / "weights.safetensors"
     weights.write_bytes(layout.dump({"weight": np.zeros(3)}, {}))
     said = begin(folder, "bucket", "--init", weights, status=1).stderr
-    assert "another first model" in said
+    assert "a different initial model" in said
     assert "give this one another name" in said
     federation = folder / "clinic" / "federation.toml"
     text = federation.read_text()
     federation.write_text(text.replace("learning_rate = 0.5", "learning_rate = 0.25"))
-    assert "other settings" in begin(folder, "bucket", "--init", first_model(folder), status=1).stderr
+    assert "different settings" in begin(folder, "bucket", "--init", first_model(folder), status=1).stderr
     federation.write_text(text)
     assert contents(FileStore(folder / "bucket")) == before
 
@@ -113,7 +113,7 @@ def test_weights_of_other_tools_are_taken_by_name_or_in_the_order_of_the_tasks_m
     begin(folder, "by-number", "--init", "numbered.npz", "--task", "clinic/task.py")
     for bucket in ("by-name", "by-number"):
         assert (folder / bucket / "clinic/public/models/000000.safetensors").read_bytes() == expected
-    assert "name the task, which knows them" in begin(folder, "no", "--init", "numbered.npz", status=1).stderr
+    assert "pass --task, which supplies the names" in begin(folder, "no", "--init", "numbered.npz", status=1).stderr
 
 
 def test_a_pytorch_checkpoint_is_never_unpickled(folder: Path) -> None:

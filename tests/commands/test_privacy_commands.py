@@ -79,7 +79,7 @@ def test_who_opens_an_account_is_told_what_it_protects_and_that_it_is_for_good(t
     client = written(tmp_path, "client.toml", CLIENT)
     first = said("open", client)
     assert "kept for one example (add-or-remove), for good; granted are ε = 8 in all (δ = 1e-05)" in first
-    assert "has an account already" in said("open", client, status=1)
+    assert "already has a privacy ledger" in said("open", client, status=1)
 
 
 def test_the_ledger_says_where_a_federation_would_take_the_account_and_when_that_is_too_far(
@@ -112,9 +112,9 @@ def test_the_ledger_says_where_a_federation_would_take_the_account_and_when_that
 def test_what_protects_a_client_is_never_added_to_what_protects_an_example(tmp_path: Path, client: Path):
     federation = written(tmp_path, "federation.toml", FEDERATION, unit="client")
     refused = said("ledger", client, "--federation", federation, status=1)
-    assert "kept for unit example (add-or-remove), the federation readmission is for unit client" in refused
+    assert "is for unit example (add-or-remove), the federation readmission is for unit client" in refused
     other = written(tmp_path, "other.toml", CLIENT, unit="client")
-    assert "kept for unit example (add-or-remove), the budget is for unit client" in said("ledger", other, status=1)
+    assert "is for unit example (add-or-remove), the budget is for unit client" in said("ledger", other, status=1)
 
 
 def test_a_delta_under_which_a_row_could_be_published_is_warned_of():

@@ -273,4 +273,4 @@ def test_a_document_of_many_small_values_is_refused_unread():
 def test_a_thousand_mistakes_are_counted_and_not_listed():
     with pytest.raises(InvalidDocument) as caught:
         Withdrawal.from_bytes(b"{" + b",".join(b'"%d":0' % number for number in range(2000)) + b"}", "note")
-    assert str(caught.value) == "note: 2003 mistakes: this is something else than expected"
+    assert str(caught.value) == "note: 2003 mistakes: this is not the expected kind of document"

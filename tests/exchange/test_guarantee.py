@@ -44,7 +44,7 @@ def test_the_multipliers_are_those_of_the_check_values(rounds: int, multiplier: 
 def test_a_metric_takes_its_part_of_mu_and_no_more() -> None:
     z = release_multiplier(1.0, 25, metric_multiplier=10.0)
     assert math.sqrt(25 * (1 / z**2 + 1 / 10.0**2)) == pytest.approx(1.0, rel=1e-12)
-    with pytest.raises(ValueError, match=r"metrics.noise_multiplier: 25 metrics at 5 cost more than all"):
+    with pytest.raises(ValueError, match=r"metrics.noise_multiplier: 25 metrics at 5 cost more than the whole"):
         release_multiplier(1.0, 25, metric_multiplier=5.0)
 
 

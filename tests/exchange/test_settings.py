@@ -199,8 +199,8 @@ FEDERATION_MISTAKES: list[tuple[str, Any, str]] = [
     ("privacy.epsilon", 8.0, "no such field"),
     ("stop.tolerance", float("-inf"), "a finite number"),
     ("stop.patience", 3, "metrics.share"),
-    ("stop.metric", "", "1 to 100 characters"),
-    ("stop.metric", "accu\u200bracy", r'all of which can be seen, got "accu\u200bracy"'),
+    ("stop.metric", "", "1 to 100 printable characters"),
+    ("stop.metric", "accu\u200bracy", r'characters on one line, got "accu\u200bracy"'),
     ("metrics.share", "some", "'open'"),
     ("metrics.noise_multiplier", 1.0, 'share = "noised"'),
     ("client", MISSING, "is missing"),
@@ -288,7 +288,7 @@ def test_all_mistakes_are_in_one_error() -> None:
 
 def test_a_momentum_that_the_optimizer_lacks_is_named() -> None:
     found = mistakes(FEDERATION, FederationSettings, {"train.optimizer": "adam", "train.momentum": 0.9})
-    assert found == ["train.momentum: is of sgd, expected 0 with adam, got 0.9"]
+    assert found == ["train.momentum: applies only to sgd, expected 0 with adam, got 0.9"]
 
 
 def test_all_contradictions_are_in_one_error() -> None:
@@ -340,7 +340,7 @@ def test_a_missing_file_is_an_error_with_its_name(tmp_path: Path) -> None:
 def test_other_text_than_utf_8_is_told_and_its_byte_order_mark_is_taken(tmp_path: Path) -> None:
     path = tmp_path / "client.toml"
     path.write_text('id = "a"\ndata = "Übersicht.csv"\n', encoding="latin-1")
-    with pytest.raises(SettingsError, match="expected text in UTF-8, save it as that"):
+    with pytest.raises(SettingsError, match="expected text in UTF-8, save the file in that encoding"):
         read_client(path)
     path.write_text('id = "a"\ndata = "Übersicht.csv"\n', encoding="utf-8-sig")  # as Windows' editor may save it
     assert read_client(path).data == "Übersicht.csv"
@@ -611,13 +611,16 @@ STRATEGY_MISTAKES: list[tuple[dict[str, Any], str]] = [
     ({"strategy": {"name": "fedadam", "learning_rate": 0.1, "tau": 0.0}}, "strategy.tau: expected greater than 0"),
     ({"strategy": {"name": "median", "weights": "examples"}}, "strategy.weights: no such field"),
     ({"strategy": {"name": "trimmed-mean"}}, "strategy.byzantine: is missing"),
-    ({"strategy": {"name": "trimmed-mean", "byzantine": 3}}, "strategy.byzantine: something must be left of 5"),
-    ({"strategy": {"name": "trimmed-mean", "byzantine": 2}, "round.quorum": 4}, "strategy.byzantine: something"),
+    ({"strategy": {"name": "trimmed-mean", "byzantine": 3}}, "strategy.byzantine: expected less than half of 5"),
+    (
+        {"strategy": {"name": "trimmed-mean", "byzantine": 2}, "round.quorum": 4},
+        "strategy.byzantine: expected less than half",
+    ),
     ({"strategy": {"name": "multi-krum", "byzantine": 1}, "round.quorum": 4}, "strategy.byzantine: multi-krum needs"),
     ({"strategy": {"name": "multi-krum", "byzantine": 2}}, "strategy.byzantine: multi-krum needs 2f + 3 updates"),
     ({"strategy": {"name": "multi-krum", "byzantine": 1, "select": 5}}, "strategy.select: expected at most 4"),
-    (PRECISION, 'strategy.weights: "precision" weighs by the known noise'),
-    (PRECISION | {"privacy": {**MECHANISMS[1], "debias": "optimal"}}, 'strategy.weights: "precision" weighs'),
+    (PRECISION, 'strategy.weights: "precision" weights by the known noise'),
+    (PRECISION | {"privacy": {**MECHANISMS[1], "debias": "optimal"}}, 'strategy.weights: "precision" weights'),
 ]
 
 

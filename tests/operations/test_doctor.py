@@ -112,7 +112,10 @@ def test_an_answer_about_many_inboxes_ends_after_a_minute_and_says_what_it_left_
     told = witness(federation.parent, lambda: next(seconds), {})
     first, second = (list(told.examine(name)) for name in (PROBE, PROBE[::-1]))
     for found in (first, second):
-        assert (found[-1].sound, found[-1].came) == (None, "not looked at: 2 of 4 buckets, for 60 s are over")
+        assert (found[-1].sound, found[-1].came) == (
+            None,
+            "not checked: 2 of 4 buckets, because the time limit of 60 s was reached",
+        )
     assert {each.check for each in first} != {each.check for each in second}, "who asks again hears of others"
 
 
@@ -158,7 +161,7 @@ def test_functions_that_answer_are_sound_and_leave_nothing_but_probes(parent: Pa
         done = doctor(parent, "--wait", "20", "--json")
     found: list[dict[str, Any]] = json.loads(done.stdout)
     by_check = {each["check"]: each["sound"] for each in found}
-    assert [by_check[check] for check in ("woken by the event", "woken by the timer", "alerts")] == [True] * 3
+    assert [by_check[check] for check in ("event trigger", "timer trigger", "alerts")] == [True] * 3
     left = {info.key for info in open_store(bucket).list("")} - {str(keys.Settings("orchard"))}
     assert left
     assert all(key.rpartition("/")[2].startswith("probe-") for key in left)
@@ -167,10 +170,10 @@ def test_functions_that_answer_are_sound_and_leave_nothing_but_probes(parent: Pa
 def test_functions_that_do_not_answer_are_wrong_and_what_only_they_can_see_is_not_called_sound(parent: Path) -> None:
     done = doctor(parent, "--wait", "1")
     assert done.exit_code == 1
-    assert "WRONG  woken by the timer" in done.stdout
+    assert "WRONG  timer trigger" in done.stdout
     assert "no answer within 1 s: the event subscription or the queue is missing, or the function fails" in done.stdout
-    assert "?      rights of the functions  not looked at" in done.stdout
-    assert "things wrong of 4" in done.stdout
+    assert "?      IAM permissions of the functions  not checked" in done.stdout
+    assert "2 of 4 checks failed, 1 not checked" in done.stdout
 
 
 def test_settings_that_are_not_deployed_are_told_in_one_sentence(tmp_path: Path) -> None:

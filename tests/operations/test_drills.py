@@ -97,7 +97,7 @@ def test_a_client_whose_private_state_is_lost_stays_out_until_it_is_restored_and
     federation = Private(federation_settings(rounds=4, privacy=PRIVATE))
     until(federation, 1)
     whole, federation.states["birch"] = federation.states["birch"], Bucket(federation.clock)
-    with pytest.raises(LedgerError, match="restore the account: nothing is released without it"):
+    with pytest.raises(LedgerError, match="restore the ledger: nothing is released without it"):
         federation.train("birch", 1)
     federation.offline = {"birch"}
     federation.sweep_parent()
@@ -195,7 +195,9 @@ def test_a_mistake_that_is_found_before_the_start_is_told_by_name(tmp_path: Path
     assert [problem.partition(":")[0] for problem in caught.value.problems] == ["rounds", "train", "privacy", "client"]
     weights = tmp_path / "last.safetensors"
     weights.write_bytes(layout.dump({"bias": np.array([1.0, np.nan]), "weight": np.zeros(3)}, {}))
-    with pytest.raises(InvalidTensorFile, match=r"expected finite weights to start from, got others in \['bias'\]"):
+    with pytest.raises(
+        InvalidTensorFile, match=r"expected finite weights to start from, got NaN or infinity in \['bias'\]"
+    ):
         starting.given_model(weights, SETTINGS)
 
 
@@ -206,7 +208,7 @@ def test_a_mistake_that_is_found_after_the_start_takes_a_new_name_and_what_nobod
     wrong.offline = set(CLIENTS)
     wrong.deliver_all()
     mended = federation_settings(rounds=2, train={"learning_rate": 0.1})
-    with pytest.raises(DifferentContent, match="a federation is never changed: give this one another name"):
+    with pytest.raises(DifferentContent, match="a federation cannot be changed: give this one another name"):
         starting.start(wrong.parent_bucket, mended, wrong.models[0])
     second = followed_by(wrong, federation_settings(rounds=2, name="orchard-2"), tmp_path).run()
     assert [second.summary(round_).averaged for round_ in range(2)] == [CLIENTS] * 2
@@ -269,7 +271,7 @@ def test_a_lost_release_is_put_back_or_its_round_closes_without_the_client():
     backup = state.read(RELEASE)
     state.remove(RELEASE)
     federation.parent_bucket.remove(UPDATE)
-    with pytest.raises(LedgerError, match=f"{RELEASE} in .* is lost, and the account has charged it"):
+    with pytest.raises(LedgerError, match=f"{RELEASE} in .* is lost, but the privacy ledger has charged it"):
         federation.train()
     state.create(RELEASE, backup)
     federation.train()

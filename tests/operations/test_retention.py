@@ -139,7 +139,7 @@ def test_a_client_still_notices_after_pruning_that_its_private_state_was_set_bac
     federation.states["alder"] = Bucket(federation.clock)
     for key, data in earlier.items():
         federation.states["alder"].create(key, data)
-    with pytest.raises(LedgerError, match=r"updates/alder/000000.* in no account"):
+    with pytest.raises(LedgerError, match=r"updates/alder/000000.* missing from the privacy ledger"):
         train(federation.client("alder"), "orchard", 3)
 
 

@@ -167,7 +167,7 @@ class Chain:
             case UnmaskedCohort() if (entry.settings_sha256, entry.round) not in self.unmasked:
                 self.unmasked[entry.settings_sha256, entry.round] = entry.cohort_sha256
             case UnmaskedCohort():
-                raise InvalidDocument(f"{source}: expected one cohort a round, this is a second one")
+                raise InvalidDocument(f"{source}: expected one cohort per round, got a second one")
             case _:
                 raise InvalidDocument(f"{source}: expected the digest of a charge before it, and each released once")
         self.last, self.length = digest, self.length + 1

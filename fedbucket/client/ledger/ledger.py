@@ -90,7 +90,7 @@ class Ledger:
         try:
             self.state.create(self._key(0), genesis.to_bytes())
         except AlreadyExists as error:
-            raise LedgerError(f"data set {self._dataset!r} has an account already; it goes on with that one") from error
+            raise LedgerError(f"data set {self._dataset!r} already has a privacy ledger, which stays in use") from error
 
     def chain(self) -> Chain:
         """Return the whole account.
@@ -104,15 +104,15 @@ class Ledger:
             return known[1]
         if not found:
             raise LedgerError(
-                f"data set {self._dataset!r} has no account in {self.state.url}; if it never had one, begin it with "
-                "`fedbucket privacy open`; if it had, restore it: nothing is released without it"
+                f"data set {self._dataset!r} has no privacy ledger in {self.state.url}; if it never had one, create "
+                "it with `fedbucket privacy open`; otherwise restore it: nothing is released without it"
             )
         if list(found) != [self._key(number) for number in range(len(found))]:
-            raise LedgerError(f"the account under {prefix} in {self.state.url} lacks entries; restore it")
+            raise LedgerError(f"the privacy ledger under {prefix} in {self.state.url} is missing entries; restore it")
         try:
             chain = read_chain(list(found.values()), list(found))
         except InvalidDocument as error:
-            raise LedgerError(f"the account under {prefix} in {self.state.url} was changed: {error}") from error
+            raise LedgerError(f"the privacy ledger under {prefix} in {self.state.url} was changed: {error}") from error
         self.entries.chains[prefix] = found, chain
         return chain
 
@@ -188,8 +188,8 @@ class Ledger:
             known = chain.unmasked.get((settings_sha256, round_))
             if known not in (None, cohort_sha256):
                 raise SecondCohort(
-                    f"the account notes that shares were given away for the cohort {known} of round {round_}; with "
-                    f"those for another cohort, {cohort_sha256}, the parent could read single updates"
+                    f"the privacy ledger records that shares were revealed for the cohort {known} of round {round_}; "
+                    f"with those for another cohort, {cohort_sha256}, the parent could read single updates"
                 )
             return known or UnmaskedCohort(
                 previous=chain.last, settings_sha256=settings_sha256, round=round_, cohort_sha256=cohort_sha256
@@ -222,7 +222,9 @@ class Ledger:
 
     def _refuse_unknown(self, charges: Collection[str], chain: Chain) -> None:
         if unknown := [charge for charge in charges if charge not in chain.charges]:
-            raise LedgerError(f"{unknown[0]} is no charge of the account of {self._dataset!r}; restore the account")
+            raise LedgerError(
+                f"{unknown[0]} is not a charge in the privacy ledger of {self._dataset!r}; restore the ledger"
+            )
 
     def _key(self, number: int) -> str:
         return str(keys.LedgerEntry(self._dataset, number))
@@ -232,8 +234,8 @@ def refuse_other_unit(genesis: Genesis, what: str, other: Budget | Guarantee) ->
     """Raise LedgerError unless `other`, named as `what`, protects what the account is kept for: they never add up."""
     if (genesis.unit, genesis.adjacency) != (other.unit, other.adjacency):
         raise LedgerError(
-            f"the account of {genesis.dataset!r} is kept for unit {genesis.unit} ({genesis.adjacency}), {what} "
-            f"is for unit {other.unit} ({other.adjacency}); give the other unit a dataset name of its own"
+            f"the privacy ledger of {genesis.dataset!r} is for unit {genesis.unit} ({genesis.adjacency}), {what} is "
+            f"for unit {other.unit} ({other.adjacency}); give the other unit a dataset name of its own"
         )
 
 
@@ -300,13 +302,13 @@ def _refuse_other_release(earlier: Charge, spending: Spending, events: Sequence[
     what = f"round {spending.round} of {spending.federation}"
     if not _alike(earlier.events, events):  # calibrated otherwise: another version of this program
         raise LedgerError(
-            f"{what} is charged as {earlier.events}, and would be released as {events}; finish the federation with the "
-            "version that began it"
+            f"{what} is charged as {earlier.events}, and would be released as {events}; finish the federation with "
+            "the version that started it"
         )
     if None not in (earlier.model_sha256, spending.model_sha256) and earlier.model_sha256 != spending.model_sha256:
         raise LedgerError(
-            f"{what} is charged for the global model with SHA-256 {earlier.model_sha256}, and now begins with "
-            f"{spending.model_sha256}; nothing is released: the parent has exchanged a model"
+            f"{what} is charged for the global model with SHA-256 {earlier.model_sha256}, but now starts from "
+            f"{spending.model_sha256}; nothing is released: the parent has replaced a model"
         )
 
 
@@ -327,6 +329,6 @@ def _check_budget(budget: Budget, charges: list[Charge]) -> None:
     if (spent := epsilon(events, budget.delta)) > budget.epsilon:
         alone = if_masks_fail(epsilon_without_masks(events, budget.delta), budget.in_words)
         raise BudgetExceeded(
-            f"round {charges[-1].round} of {charges[-1].federation} would take the account to ε = {spent:.4g}, "
-            f"granted are {budget.epsilon:g} ({budget.in_words}){alone}"
+            f"round {charges[-1].round} of {charges[-1].federation} would take the privacy ledger to ε = {spent:.4g}, "
+            f"but the budget is {budget.epsilon:g} ({budget.in_words}){alone}"
         )

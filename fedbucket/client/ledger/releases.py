@@ -53,7 +53,9 @@ def let_leave(ledger: Ledger, release: keys.Release, data: bytes) -> None:
     try:
         entry = layout.layout_of(data).metadata.get(ENTRY, "")
     except InvalidTensorFile as error:
-        raise LedgerError(f"{where} is damaged: {error}; restore it: no second one is released") from error
+        raise LedgerError(
+            f"{where} is damaged: {error}; restore it: the client will not make a second release"
+        ) from error
     charge = chain.charges.get(entry)
     if charge is None or (charge.federation, charge.round) != (release.federation, release.round):
         raise LedgerError(f"{where} names the ledger entry {entry!r}, which did not charge that round; restore it")
@@ -74,8 +76,8 @@ def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256
     may_have_left = charge in chain.released or chain.charges[charge].model_sha256 is None
     if may_have_left and not exists(ledger.state, str(release)):  # after the account: what that notes was kept before
         raise LedgerError(
-            f"{where} is lost, and the account has charged it ({charge}); restore it: another one in its place would "
-            "be a second release, which nobody has paid for"
+            f"{where} is lost, but the privacy ledger has charged it ({charge}); restore it: recomputing it would be "
+            "a second release that the ledger does not cover"
         )
 
 
@@ -92,6 +94,6 @@ def _check_named(entries: Entries, files: list[WeightFile | None]) -> None:
         entry = file.layout.metadata.get(ENTRY) if file else None
         if file and entry is not None and entry not in known:
             raise LedgerError(
-                f"{file.key} in {file.store.url} was released under the ledger entry {entry}, which is in no account; "
-                "restore the account: nothing is released without it"
+                f"{file.key} in {file.store.url} was released under the ledger entry {entry}, which is missing from "
+                "the privacy ledger; restore the ledger: nothing is released without it"
             )

@@ -71,7 +71,7 @@ class RoundAccount:
     @property
     def _budget(self) -> Budget:
         if self.client.budget is None:
-            raise LedgerError(f"{self.client.id} has no [budget] in its settings: nothing may be spent")
+            raise LedgerError(f"{self.client.id} has no [budget] in its settings: add one to allow privacy spending")
         return self.client.budget
 
     @cached_property

@@ -42,8 +42,8 @@ def refuse_unfit_cohort(party: Party, request: UnmaskRequest, own_body: str | No
         problem = "it holds an update that the client did not upload"
     if problem is not None:
         raise ConsentRefused(
-            f"{party.client} gives no shares away for the cohort that it was shown of round {request.round} of "
-            f"{settings.name}: {problem}"
+            f"{party.client} refuses to reveal shares for the cohort of round {request.round} of {settings.name}: "
+            f"{problem}"
         )
 
 

@@ -54,8 +54,8 @@ class Party:
         lines = {entry.id: entry.key or "" for entry in self.settings.client}
         if lines[self.client] != public_line(self.key):
             raise ConsentRefused(
-                f"{self.client}: the private key is not that of {lines[self.client]}, which the settings of "
-                f"{self.settings.name} have for it; nothing was sent"
+                f"{self.client}: the private key does not match {lines[self.client]}, its public key in the settings "
+                f"of {self.settings.name}; nothing was sent"
             )
         return lines
 

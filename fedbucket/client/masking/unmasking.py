@@ -60,8 +60,8 @@ def answer(
         client.state.create(key, decided.to_bytes())
     if Unmasked.from_bytes(client.state.read(key), key) != decided:
         raise SecondCohort(
-            f"{client.settings.id} gave its shares for another cohort of round {request.round} of {settings.name}; "
-            "with those for a second one, the parent could read single updates"
+            f"{client.settings.id} already revealed its shares for another cohort of round {request.round} of "
+            f"{settings.name}; with those for a second one, the parent could read single updates"
         )
     return answered.to_bytes()
 
@@ -90,7 +90,7 @@ def _refuse_lost_state(client: "Client", parent: Store, settings: FederationSett
     if exists(parent, str(update)) and not exists(client.state, str(release)):
         raise LedgerError(
             f"{update} is in {parent.url}, and {release} is missing in {client.state.url}: private state was lost, or "
-            "put back to an earlier day; restore it: no shares are given away twice"
+            "rolled back; restore it: shares are never revealed twice"
         )
     if settings.guarantee is not None:
         check_releases(client.state, client.entries)

@@ -88,7 +88,7 @@ def _words(
         for first in range(0, len(moved), _BLOCK):  # so that no array as large as the model is made on the way
             steps = np.floor(moved[first : first + _BLOCK] * (scale / numbers.step) + 0.5)
             if not np.abs(steps).max() < largest:  # a NaN fails every comparison
-                raise TaskError(f"tensor {name!r}: training ended in weights that are not finite, or too large")
+                raise TaskError(f"tensor {name!r}: training produced weights that are not finite or too large")
             words[start + first : start + first + len(steps)] = steps.astype(np.int64).astype(numbers.unsigned)
         start += count
     return words

@@ -154,7 +154,7 @@ def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float,
 
         multiplier = _smallest(sound, multiplier, stride)
     if multiplier == _LARGEST_MULTIPLIER:
-        raise ValueError(f"epsilon: expected one that the accountant can show for {steps} steps, got {epsilon!r}")
+        raise ValueError(f"epsilon: expected a value that the accountant can reach in {steps} steps, got {epsilon!r}")
     return multiplier
 
 

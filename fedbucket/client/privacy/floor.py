@@ -55,8 +55,8 @@ def noise_in_words(settings: FederationSettings, dimension: int) -> str | None:
     if (found := loudness(settings, dimension)) is None:
         return None
     told = (
-        f"On {dimension:,} weights the noise in the average of all {settings.asked} clients has an L2 norm of "
-        f"about {found.noise:.2g} a round; the difference of a client has at most {found.signal:.2g}."
+        f"On {dimension:,} weights the noise in the average of all {settings.asked} clients has an L2 norm of about "
+        f"{found.noise:.2g} per round; a client's update has a norm of at most {found.signal:.2g}."
     )
     return told if _is_audible(settings, found) else f"{told} {_drowned(settings, dimension)}"
 
@@ -76,7 +76,8 @@ def _drowned(settings: FederationSettings, dimension: int) -> str:
         if found is not None and _is_audible(louder, found):
             alone = if_masks_fail(epsilon_if_masks_fail(louder), guarantee.in_words)
             return (
-                f"Nothing will be learned: from about ε = {epsilon:g} on ({guarantee.in_words}) something may{alone}."
+                f"Nothing will be learned. Learning may be possible from about ε = {epsilon:g} "
+                f"({guarantee.in_words}){alone}."
             )
     return "Nothing will be learned."
 
@@ -96,8 +97,8 @@ def refuse_unreachable_tolerance(settings: FederationSettings, model: Mapping[st
         raise SettingsError(
             settings.name,
             [
-                f"stop.tolerance: under {guarantee.mechanism} the noise of a round is not known beforehand; take "
-                "patience instead"
+                f"stop.tolerance: under {guarantee.mechanism} the noise of a round is not known in advance; use "
+                "stop.patience instead"
             ],
         )
     start = math.sqrt(sum(float(np.square(tensor, dtype=np.float64).sum()) for tensor in model.values()))
@@ -105,5 +106,8 @@ def refuse_unreachable_tolerance(settings: FederationSettings, model: Mapping[st
     if tolerance < floor:
         raise SettingsError(
             settings.name,
-            [f"stop.tolerance: expected at least {floor:.3g}, what noise alone moves the model by, got {tolerance:g}"],
+            [
+                f"stop.tolerance: expected at least {floor:.3g}, the change that noise alone causes in the model, got "
+                f"{tolerance:g}"
+            ],
         )

@@ -81,7 +81,7 @@ def refuse_unless_it_fits(bound: float, noise_sd: float) -> None:
     """
     if not bound / lattice_step(noise_sd) <= _LARGEST / 2:  # half: whoever keeps to `bound` may round
         raise ValueError(
-            f"noise_sd: expected at least 2⁻³⁰ of {bound:g}, the largest value that it is put on, got {noise_sd:g}; "
+            f"noise_sd: expected at least 2⁻³⁰ of {bound:g}, the largest value that it is added to, got {noise_sd:g}; "
             "so little noise protects nobody"
         )
 

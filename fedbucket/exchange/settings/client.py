@@ -97,7 +97,7 @@ class ClientSettings(Document):
     def _agrees_once(self) -> Self:
         names = Counter(agreement.federation for agreement in self.agreement)
         if twice := [name for name, count in names.items() if count > 1]:
-            raise ValueError(f"agreement: expected one for each federation, got more for {', '.join(twice)}")
+            raise ValueError(f"agreement: expected one per federation, got several for {', '.join(twice)}")
         return self
 
     def agreement_on(self, federation: str) -> Agreement | None:

@@ -135,9 +135,15 @@ class FederationSettings(Message):
         yield from _unfit_masks(self)
         yield from self.table.contradictions() if self.table else ()
         if self.train.momentum and self.train.optimizer != "sgd":
-            yield f"train.momentum: is of sgd, expected 0 with {self.train.optimizer}, got {self.train.momentum:g}"
+            yield (
+                f"train.momentum: applies only to sgd, expected 0 with {self.train.optimizer}, got "
+                f"{self.train.momentum:g}"
+            )
         if self.stop.patience is not None and self.metrics.share == "none":
-            yield 'stop.patience: expected none, or metrics.share other than "none", for it watches a shared metric'
+            yield (
+                'stop.patience: expected none, or metrics.share other than "none", because early stopping needs a '
+                "shared metric"
+            )
 
     @property
     def guarantee(self) -> Guarantee | None:
@@ -233,7 +239,7 @@ def _unfit_person(settings: "FederationSettings") -> str | None:
     if not settings.uses_sums:
         return (
             'privacy.unit: "person" needs table.model = "additive". A PyTorch task cannot bound all rows of a person '
-            'yet: give it one example per person and take "example", or take "client"'
+            'yet: give it one example per person and use "example", or use "client"'
         )
     if settings.table is not None and settings.table.person is None:
         return 'table.person: is missing: privacy.unit = "person" needs the column that identifies a person'
@@ -259,11 +265,11 @@ def _unfit_metrics(settings: "FederationSettings") -> str | None:
     """Return what in the sharing of metrics does not fit the rest; None if nothing."""
     share, guarantee = settings.metrics, settings.guarantee
     if (share.share == "noised") != (share.noise_multiplier is not None):
-        return 'metrics.noise_multiplier: belongs to share = "noised", and that needs it'
+        return 'metrics.noise_multiplier: is required with share = "noised", and not allowed otherwise'
     if share.share != "noised":
         return None
     if guarantee is None or not guarantee.noises_accuracy:
-        return 'metrics.share: "noised" goes with mechanism "ornstein-uhlenbeck" and unit "example" only'
+        return 'metrics.share: "noised" works with mechanism "ornstein-uhlenbeck" and unit "example" only'
     if settings.stop.patience is not None and settings.stop.metric != "accuracy":
         return f'stop.metric: "noised" shares the accuracy only, expected "accuracy", got "{settings.stop.metric}"'
     if undeclared := [entry.id for entry in settings.client if entry.validation_examples is None]:
@@ -276,7 +282,7 @@ def _unfit_strategy(settings: "FederationSettings") -> Iterator[str]:
     strategy, guarantee, quorum = settings.strategy, settings.guarantee, settings.round.quorum
     if getattr(strategy, "weights", None) == "precision" and not (guarantee and guarantee.weighs_releases):
         yield (
-            'strategy.weights: "precision" weighs by the known noise of each release: expected privacy.mechanism = '
+            'strategy.weights: "precision" weights by the known noise of each release: expected privacy.mechanism = '
             '"ornstein-uhlenbeck" with debias = "exact"'
         )
     yield from strategy.contradictions(quorum)
@@ -287,19 +293,25 @@ def _unfit_masks(settings: "FederationSettings") -> Iterator[str]:
     keys = {entry.id: entry.key for entry in settings.client}
     if (secure := settings.secure_aggregation) is None:
         if any(keys.values()):
-            yield "client.key: belongs to [secure_aggregation], which is missing"
+            yield "client.key: needs [secure_aggregation], which is missing"
         return
     if missing := sorted(client for client, key in keys.items() if key is None):
         yield f"client.key: is missing for {', '.join(missing)}: each runs `fedbucket keygen` and sends the line"
     if twice := [client for client, key in keys.items() if key and list(keys.values()).count(key) > 1]:
-        yield f"client.key: expected a key of its own for each client, got the same one for {', '.join(twice)}"
+        yield f"client.key: expected a different key for each client, got the same one for {', '.join(twice)}"
     yield from secure.contradictions(len(settings.client), settings.round.quorum)
     if settings.round.max_update_norm is not None:
-        yield "round.max_update_norm: the norm of a masked update cannot be seen: leave it out"
+        yield (
+            "round.max_update_norm: the norm of a masked update cannot be checked under secure aggregation: remove "
+            "this setting"
+        )
     if settings.uses_sums:
         return
     weights = getattr(settings.strategy, "weights", None)
     if not settings.strategy.takes_sums or weights == "precision":
-        yield f"strategy: {settings.strategy.name} with weights {weights!r} needs single updates, which are masked"
+        yield (
+            f"strategy: {settings.strategy.name} with weights {weights!r} needs individual updates, which secure "
+            "aggregation hides"
+        )
     elif settings.guarantee and (message := settings.guarantee.unfit_masks(settings.train, weights)):
         yield f"secure_aggregation: {message}"

@@ -59,22 +59,21 @@ Identifier = Annotated[str, _matching(IDENTIFIER, "1 to 63 lower-case letters, d
 FederationName = Annotated[
     str, _matching(FEDERATION, "1 to 63 lower-case letters, digits and inner hyphens, and not 'ledger'")
 ]
-AccountName = Annotated[str, _matching(ACCOUNT, "the name of a data set, or a federation's with .masks behind it")]
+AccountName = Annotated[str, _matching(ACCOUNT, "the name of a data set, or a federation's followed by .masks")]
 Sha256 = Annotated[str, _matching("[0-9a-f]{64}", "a SHA-256: 64 hexadecimal digits")]
 StoreUrl = Annotated[
     str, _matching(urls.any_bucket(), f"a bucket: {urls.examples(lambda scheme: f'{scheme.name}://…')}")
 ]
 WatchedUrl = Annotated[
-    str, _matching(urls.whole_bucket(), f"a whole bucket (objects under a prefix wake nothing): {urls.examples()}")
+    str,
+    _matching(urls.whole_bucket(), f"a whole bucket (objects under a prefix trigger no function): {urls.examples()}"),
 ]
 AzureUrl = Annotated[
     str, _matching(f"{urls.AZURE.name}://.+", "a bucket in Azure: az://account/container, or az://account for all")
 ]
-GoogleUrl = Annotated[str, _matching(f"{urls.GOOGLE.name}://.+", "a bucket in Google's cloud: gs://…")]
+GoogleUrl = Annotated[str, _matching(f"{urls.GOOGLE.name}://.+", "a bucket in Google Cloud: gs://…")]
 PublicKey = Annotated[str, AfterValidator(_public_key)]
-MetricName = Annotated[
-    str, _matching(".{1,100}", "a metric's name: 1 to 100 characters in one line, all of which can be seen")
-]
+MetricName = Annotated[str, _matching(".{1,100}", "a metric's name: 1 to 100 printable characters on one line")]
 Text = Annotated[str, Field(min_length=1)]
 Seconds = Annotated[int, BeforeValidator(_duration), Field(ge=1)]
 Positive = Annotated[float, Field(gt=0)]

@@ -67,7 +67,7 @@ class FileFormat(Document):
     @classmethod
     def _check_marks(cls, mark: str | None, info: ValidationInfo) -> str | None:
         if mark is not None and mark == info.data.get("decimal"):
-            raise ValueError("expected another mark than the decimal mark")
+            raise ValueError("expected a mark that differs from the decimal mark")
         return mark
 
     def column(self, name: str) -> FileColumn:

@@ -12,12 +12,12 @@ Path = tuple[str | int, ...]  # of a setting: ("client", 1, "examples")
 _UNKNOWN = "no such field"
 _SECTION = re.compile(r"\s*(\[\[?)\s*([\w.-]+)\s*\]")
 _KEY = re.compile(r"\s*([\w.-]+)\s*=")
-_NO_PRIVACY = """privacy: is missing, for a federation says what it does for privacy. Without any noise that is
+_NO_PRIVACY = """privacy: is missing: every federation must choose a mechanism. To turn differential privacy off:
 
     [privacy]
     mechanism = "none"
 
-  and with noise that protects every single example:
+  or, for differential privacy that protects each example:
 
     [privacy]
     mechanism = "ornstein-uhlenbeck"
@@ -73,7 +73,7 @@ def _hint(schema: Mapping[str, Any], path: Path) -> str | None:
     """Return where the last name of `path` belongs, or which one is meant: the most alike in the same section."""
     name, known = str(path[-1]), set(_names(schema, path[:-1]))
     if name in known:  # of another form of the section: [privacy] has other settings for each mechanism
-        return f'"{name}" goes with another choice in [{path[0]}]'
+        return f'"{name}" belongs to a different choice in [{path[0]}]'
     if path[:-1] and name in _names(schema, ()):
         return f'"{name}" belongs at the top of the file, above the first section'
     if alike := get_close_matches(name, known, n=1):

@@ -96,11 +96,11 @@ class Guarantee(Document, ABC):
         Args:
             weights: how the strategy weighs clients; None for a strategy without weights.
         """
-        return f"{self.mechanism} puts noise into every step of a client's training, which clients cannot share"
+        return f"{self.mechanism} adds noise to every step of a client's training, which clients cannot share"
 
     def update_bound(self, train: TrainSettings) -> float:
         """Return the public bound on the L2 norm of a client's difference before noise; raises ValueError for none."""
-        raise ValueError(f"{self.mechanism} does not bound a client's difference")
+        raise ValueError(f"{self.mechanism} does not bound a client's update")
 
     @abstractmethod
     def sensitivity(self, train: TrainSettings, num_examples: int) -> float:
@@ -176,22 +176,22 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
     def unfit_training(self, train: TrainSettings) -> str | None:
         if self.unit == "client":
             if self.adjacency == "add-or-remove":
-                return 'privacy.adjacency: unit "client" replaces all that a client has: expected "replace-one"'
+                return 'privacy.adjacency: unit "client" replaces all of a client\'s data: expected "replace-one"'
             return None
         plain = train.optimizer == "sgd" and not train.momentum and not train.proximal_mu
         if plain and train.batch_size is None and train.gradient_clip is None:
             return None
         return (
-            'train: unit "example" of this mechanism takes full-batch steps of plain sgd: leave out '
-            'batch_size, momentum, gradient_clip and proximal_mu, or take privacy.mechanism = "dp-sgd"'
+            'train: unit "example" of this mechanism takes full-batch steps of plain sgd: leave out batch_size, '
+            'momentum, gradient_clip and proximal_mu, or set privacy.mechanism = "dp-sgd"'
         )
 
     def unfit_masks(self, train: TrainSettings, weights: str | None) -> str | None:
         expected = "uniform" if self.unit == "client" else "examples"
         if weights != expected:
-            return f'unit "{self.unit}" takes strategy.weights = "{expected}", got {weights!r}'
+            return f'unit "{self.unit}" needs strategy.weights = "{expected}", got {weights!r}'
         if self.unit == "example" and train.local_epochs > 1:
-            return f'unit "example" takes one step a round: train.local_epochs = 1, got {train.local_epochs}'
+            return f'unit "example" takes one step per round: train.local_epochs = 1, got {train.local_epochs}'
         return None if self.debias == "exact" else f'expected privacy.debias = "exact", got {self.debias!r}'
 
     def update_bound(self, train: TrainSettings) -> float:

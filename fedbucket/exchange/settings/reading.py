@@ -106,7 +106,7 @@ def _text(path: Path) -> str:
     try:
         return path.read_text(encoding="utf-8")
     except UnicodeDecodeError as error:
-        raise SettingsError(str(path), [f"expected text in UTF-8, save it as that: {error}"]) from error
+        raise SettingsError(str(path), [f"expected text in UTF-8, save the file in that encoding: {error}"]) from error
     except OSError as error:
         raise SettingsError(str(path), [f"cannot be read: {error.strerror or error}"]) from error
 

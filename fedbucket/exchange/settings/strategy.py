@@ -94,7 +94,10 @@ class TrimmedMean(StrategySettings):
 
     def contradictions(self, quorum: int) -> Iterator[str]:
         if quorum <= 2 * self.byzantine:
-            yield f"strategy.byzantine: something must be left of {quorum}, the quorum: expected less than half of it"
+            yield (
+                f"strategy.byzantine: expected less than half of {quorum}, the quorum, so that updates remain after "
+                "trimming"
+            )
 
 
 class MultiKrum(StrategySettings):
@@ -115,7 +118,7 @@ class MultiKrum(StrategySettings):
             )
         elif self.select is not None and self.select > quorum - self.byzantine:
             most = quorum - self.byzantine
-            yield f"strategy.select: expected at most {most}, the quorum without f, got {self.select}"
+            yield f"strategy.select: expected at most {most}, the quorum minus f, got {self.select}"
 
 
 Strategy = Annotated[

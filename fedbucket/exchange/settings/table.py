@@ -116,7 +116,7 @@ class Table(Document):
         """Yield what does not fit together; the properties above are of a table without any."""
         for name, column in self.columns.items():
             if isinstance(column, Numeric) and column.plausible and not _rises(*column.plausible):
-                yield f"table.columns.{name}.plausible: expected the least value first, then a larger one"
+                yield f"table.columns.{name}.plausible: expected the minimum first, then a larger maximum"
             if isinstance(column, Category):
                 if len(set(column.levels)) < len(column.levels):
                     yield f"table.columns.{name}.levels: expected every level once"
@@ -124,11 +124,11 @@ class Table(Document):
                 if not self.uses_sums:
                     yield f'table.columns.{name}.range: is missing: "{self.model}" needs it, only "additive" learns it'
             elif not _rises(*column.range):
-                yield f"table.columns.{name}.range: expected the least value first, then a larger one"
+                yield f"table.columns.{name}.range: expected the minimum first, then a larger maximum"
         if unknown := [name for name in self.learned if name not in self.columns]:
             yield f"table.learned: expected names of [table.columns], got {', '.join(unknown)}"
         if twice := [name for name in self.ignore if name in self.columns]:
-            yield f"table.ignore: expected other names than in [table.columns], got {', '.join(twice)}"
+            yield f"table.ignore: expected names that are not in [table.columns], got {', '.join(twice)}"
         if self.person is not None and self.person in self.columns:
             yield f"table.person: {self.person!r} identifies persons and cannot be an input: remove it from the columns"
         if self.person is not None and self.version == 1:
@@ -136,7 +136,7 @@ class Table(Document):
         if self.target not in self.columns:
             yield f"table.target: expected one of [table.columns], got {self.target!r}"
         elif not self.features:
-            yield "table.columns: expected at least one column beside the target"
+            yield "table.columns: expected at least one column besides the target"
         else:
             yield from self._unfit_task()
 
@@ -145,7 +145,7 @@ class Table(Document):
         if kind != (expected := "category" if self.task == "classification" else "numeric"):
             yield f'table.target: a {self.task} takes a column of kind "{expected}", {self.target!r} is of "{kind}"'
         elif self.classes and len(self.classes) < 2:
-            yield f"table.columns.{self.target}.levels: expected two classes or more, got {self.classes[0]!r} alone"
+            yield f"table.columns.{self.target}.levels: expected two classes or more, got only {self.classes[0]!r}"
         if self.model not in (*_MODELS[self.task], "statistics"):
             yield f"table.model: expected one of {', '.join(_MODELS[self.task])} for a {self.task}, got {self.model!r}"
 

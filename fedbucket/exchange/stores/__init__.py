@@ -77,7 +77,7 @@ def put(store: Store, key: str, data: bytes) -> None:
         store.create(key, data)
     except AlreadyExists:
         if store.read(key, limit=max(READ_LIMIT, len(data))) != data:
-            raise DifferentContent(f"{key} in {store.url} exists with other content than expected") from None
+            raise DifferentContent(f"{key} in {store.url} already exists with different content") from None
 
 
 def exists(store: Store, key: str) -> bool:

@@ -230,7 +230,7 @@ class CloudStore(ABC):
         info = self.stat(key)
         # A listing of S3 tells no more than what stands before the colon.
         if version is not None and not f"{info.version}:".startswith(f"{version}:"):
-            raise VersionMismatch(f"{key} in {self.url}: version {version} asked for, it is {info.version} now")
+            raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {info.version}")
         return info
 
     def _fill(self, key: str, offset: int, buffer: memoryview, version: str | None) -> None:
@@ -283,6 +283,8 @@ class CloudStore(ABC):
         try:
             found = self._ask(key, partial(self._head, self._name(key)))
         except NotFound:
-            raise StoreUnavailable(f"{key} in {self.url}: no such bucket, or the upload is gone; begin again") from None
+            raise StoreUnavailable(
+                f"{key} in {self.url}: no such bucket, or the upload is gone; retry the upload"
+            ) from None
         if found.mark != mark:
             raise AlreadyExists(f"{key} in {self.url}")

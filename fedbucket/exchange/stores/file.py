@@ -34,7 +34,7 @@ def open_url(url: str, bucket: str, prefix: str, identity: None) -> "FileStore":
     parts = urlsplit(url)
     is_path = parts.path.startswith("/") and not parts.query and not parts.fragment  # '#' and '?' are written %23, %3F
     if parts.netloc not in ("", "localhost") or not is_path:
-        raise ValueError("no path from the root of this machine")
+        raise ValueError("not an absolute path on this machine")
     return FileStore(Path(unquote(parts.path)))
 
 
@@ -92,7 +92,7 @@ class FileStore:
         except OSError as error:
             if error.errno not in _NO_ROOM:
                 raise
-            raise StoreError(f"{key} in {self.url}: was not written: {error.strerror}; make room there") from error
+            raise StoreError(f"{key} in {self.url}: was not written: {error.strerror}; free some disk space") from error
         finally:
             temporary.unlink(missing_ok=True)
 
@@ -136,12 +136,12 @@ class FileStore:
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
             raise NotFound(f"{key} in {self.url}: there is no such object") from error
         except PermissionError as error:
-            raise AccessDenied(f"{key} in {self.url}: {error.strerror}; its owner decides who may read it") from error
+            raise AccessDenied(f"{key} in {self.url}: {error.strerror}; ask its owner for read permission") from error
         with file:
             look = partial(os.fstat, file.fileno())
             found = _version(_status(look))
             if version not in (None, found):
-                raise VersionMismatch(f"{key} in {self.url}: version {version} asked for, it is {found} now")
+                raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {found}")
             yield file
             if found != _version(_status(look)):  # a copy over it, made by another tool, writes in place
                 raise VersionMismatch(f"{key} in {self.url}: overwritten while it was read")

@@ -96,7 +96,7 @@ class GcsStore(CloudStore):
     @contextmanager
     def _range(self, name: str, wanted: str, version: str | None) -> Iterator[Ranged]:
         if version is not None and not version.isdecimal():
-            raise VersionMismatch(f"{self._key(name)} in {self.url}: {version!r} is no generation")
+            raise VersionMismatch(f"{self._key(name)} in {self.url}: {version!r} is not a generation number")
         url = f"{self._client.api_endpoint}/download/storage/v1{self._bucket.blob(name).path}"
         query = {"alt": "media"} | ({} if version is None else {"ifGenerationMatch": version})
         asked: dict[str, Any] = {"timeout": _ONCE["timeout"], "allow_redirects": False, "stream": True}
@@ -127,9 +127,9 @@ class GcsStore(CloudStore):
             if self._name(key).startswith(each.blob_name_prefix or "")
         }
         if not topics:
-            return "the bucket has no notification of new objects there"
+            return "the bucket has no notification for new objects under that prefix"
         subscribed = [self._ask("", partial(self._subscribed, topic)) for topic in topics]
-        return "" if any(subscribed) else f"no subscription to {' or '.join(sorted(topics))}, which the bucket tells"
+        return "" if any(subscribed) else f"no subscription to {' or '.join(sorted(topics))}, which the bucket notifies"
 
     def _subscribed(self, topic: str) -> bool:
         answer = self._http.get(f"{_PUBSUB}/{topic}/subscriptions", timeout=_ONCE["timeout"])
@@ -244,5 +244,5 @@ def _own() -> Any:
 
 def _generation(blob: Any) -> str:
     if blob.generation is None:  # a write on the condition "None" would be one without a condition
-        raise StoreError(f"{blob.name}: the store told no generation")
+        raise StoreError(f"{blob.name}: the store returned no generation number")
     return str(blob.generation)

@@ -54,7 +54,7 @@ class GoogleInAzureCredential(ClientAssertionCredential):
 
 def _refusal(error: ClientAuthenticationError) -> AzureError:
     if not (found := re.search(rf"AADSTS\d+|{_NO_ID_TOKEN}", str(error))):
-        return ServiceResponseError("an answer that is not Entra ID's own: it is out of order")
+        return ServiceResponseError("an unexpected response: Entra ID may be unavailable")
     refusal: Any = ClientAuthenticationError("no access token")
     refusal.error_code = found[0]
     return cast(ClientAuthenticationError, refusal)

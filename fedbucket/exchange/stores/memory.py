@@ -109,7 +109,7 @@ class MemoryStore:
             if (found := self._objects.get(check_key(key))) is None:
                 raise NotFound(key)
         if version not in (None, found.version):
-            raise VersionMismatch(f"{key}: version {version} asked for, it is {found.version} now")
+            raise VersionMismatch(f"{key}: expected version {version}, found {found.version}")
         return found
 
     def _info(self, key: str, stored: _Object) -> ObjectInfo:

@@ -79,13 +79,15 @@ def fill(buffer: memoryview, offset: int, came: Ranged, what: str) -> int:
     """
     told = re.fullmatch(r"bytes (\d+)-(\d+)/\d+", came.content_range)
     if not told or int(told[1]) != offset or not offset <= int(told[2]) < offset + len(buffer):
-        raise StoreError(f"{what}: {came.content_range or 'no range'} came; is there a proxy that changes ranges?")
+        raise StoreError(
+            f"{what}: received {came.content_range or 'no range'}; check for a proxy that changes Range headers"
+        )
     rest = buffer[: int(told[2]) + 1 - offset]
     length = len(rest)
     while rest:
         if not (count := came.body.readinto(rest[:_PIECE])):
             from urllib3.exceptions import ProtocolError  # here and not above: it comes with the clouds' SDKs
 
-            raise ProtocolError(f"{what}: {len(rest)} bytes did not come")
+            raise ProtocolError(f"{what}: {len(rest)} bytes were not received")
         rest = rest[count:]
     return length

@@ -84,5 +84,5 @@ def failure(what: str, fault: Fault, taken: type[StoreError], taken_words: Set[i
 def date_of(headers: Mapping[str, str]) -> float:
     """Return an answer's `Date`, the store's clock, in seconds since 1970."""
     if "date" not in headers:
-        raise StoreError("the store's answer has no Date: is there a proxy that takes it away?")
+        raise StoreError("the store's response has no Date header: check for a proxy that removes it")
     return parsedate_to_datetime(headers["date"]).timestamp()

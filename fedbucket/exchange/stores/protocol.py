@@ -136,5 +136,5 @@ def check_key(key: str) -> str:
 def check_prefix(prefix: str) -> str:
     """Return `prefix`; raises ValueError if no key begins so."""
     if len(prefix) > _MAX_KEY or not _PREFIX.fullmatch(prefix):
-        raise ValueError(f"not the beginning of a key: {prefix[:100]!r}")
+        raise ValueError(f"not a key prefix: {prefix[:100]!r}")
     return prefix

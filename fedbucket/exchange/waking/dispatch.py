@@ -69,7 +69,7 @@ def on_object(
     try:
         events = read()
     except InvalidEvent as error:
-        log.error("InvalidEvent: acknowledged, for it can never be handled: %s", error)
+        log.error("InvalidEvent: acknowledged without a retry, because it can never be handled: %s", error)
         return
     for event in events:
         key = keys.parse(event.key)
@@ -101,7 +101,7 @@ def _handle(bucket: str, event: ObjectCreated, side: Side) -> None:
     try:
         side.handle(event)
     except _NEVER as error:
-        log.error("%s: acknowledged, for it can never be handled: %s", type(error).__name__, error)
+        log.error("%s: acknowledged without a retry, because it can never be handled: %s", type(error).__name__, error)
 
 
 def _answer(bucket: str, probe: str, side: Side) -> None:
@@ -112,7 +112,7 @@ def _answer(bucket: str, probe: str, side: Side) -> None:
 def _is_ours(bucket: str, side: Side) -> bool:
     if side.bucket is not None and bucket == side.bucket.rstrip("/"):  # as open_store reads its URL
         return True
-    log.error("acknowledged, for it is none of ours: an object in %s, this function serves %s", bucket, side.bucket)
+    log.error("acknowledged and ignored: the object is in %s, but this function serves %s", bucket, side.bucket)
     return False
 
 

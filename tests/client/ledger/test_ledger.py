@@ -86,7 +86,9 @@ def test_a_missing_account_is_an_error_and_not_a_fresh_budget():
     state = Bucket(Clock())
     ledger = Ledger(state, "data")
     for act in (ledger.read, lambda: ledger.check(RICH, spending(0)), lambda: ledger.charge(RICH, spending(0))):
-        with pytest.raises(LedgerError, match=r"'data' has no account in memory://; .*begin.*`fedbucket privacy open`"):
+        with pytest.raises(
+            LedgerError, match=r"'data' has no privacy ledger in memory://; .*create.*`fedbucket privacy open`"
+        ):
             act()
     assert contents(state) == {}
 
@@ -96,7 +98,7 @@ def test_an_account_is_begun_once():
     opened(state).charge(RICH, spending(0))
     before = contents(state)
     for unit, adjacency in (("example", "add-or-remove"), ("client", "replace-one")):
-        with pytest.raises(LedgerError, match="'data' has an account already; it goes on with that one"):
+        with pytest.raises(LedgerError, match="'data' already has a privacy ledger, which stays in use"):
             Ledger(state, "data").open(unit, adjacency, bytes(32))
     assert contents(state) == before
 
@@ -132,9 +134,7 @@ def test_a_budget_for_another_unit_or_adjacency_than_the_account_is_refused(unit
     before = contents(state)
     for act in (ledger.check, ledger.charge):
         for round_ in (0, 1):  # also where the round is paid for
-            with pytest.raises(
-                LedgerError, match=rf"kept for unit example \(add-or-remove\), the budget is for {came}"
-            ):
+            with pytest.raises(LedgerError, match=rf"is for unit example \(add-or-remove\), the budget is for {came}"):
                 act(other, spending(round_))
     assert contents(state) == before
 
@@ -175,7 +175,7 @@ def test_an_account_that_was_read_once_sees_what_others_do_to_it():
     Ledger(ledger.state, "data").charge(RICH, spending(1))
     assert len(ledger.chain().charges) == 1
     ledger.state.remove(entry(0))
-    with pytest.raises(LedgerError, match="lacks entries"):
+    with pytest.raises(LedgerError, match="is missing entries"):
         ledger.chain()
 
 
@@ -237,7 +237,7 @@ def test_a_charge_beyond_the_budget_says_what_it_would_cost_and_writes_nothing()
     before, attempts = contents(state), len(state.attempts)
     cost = gaussian_epsilon([4.0, 2.5])
     message = (
-        f"round 4 of orchard would take the account to ε = {cost:.4g}, granted are 1.5 "
+        f"round 4 of orchard would take the privacy ledger to ε = {cost:.4g}, but the budget is 1.5 "
         "(unit: one example, add-or-remove; δ = 1e-05)"
     )
     for act in (ledger.check, ledger.charge):
@@ -285,7 +285,7 @@ def test_a_budget_is_for_the_data_set_over_all_federations():
 def test_data_sets_have_accounts_of_their_own():
     state, budget = Bucket(Clock()), granted(gaussian_epsilon([5.0]) * 1.0001)
     opened(state, "data").charge(budget, spending(0))
-    with pytest.raises(LedgerError, match="'data-2' has no account"):
+    with pytest.raises(LedgerError, match="'data-2' has no privacy ledger"):
         Ledger(state, "data-2").charge(budget, spending(0))
     opened(state, "data-2").charge(budget, spending(0))
     for dataset in ("data", "data-2"):
@@ -447,7 +447,9 @@ def test_an_account_whose_releases_are_of_an_entry_that_was_lost_is_to_be_restor
     objects = dict(released)
     lost = sha256(objects.pop(entry(5))).hexdigest()
     state = bucket_of(objects)
-    with pytest.raises(LedgerError, match=rf"orchard/releases/000002.safetensors .*{lost}.* in no account; restore"):
+    with pytest.raises(
+        LedgerError, match=rf"orchard/releases/000002.safetensors .*{lost}.* missing from the privacy ledger; restore"
+    ):
         check_releases(state)
     state.create(entry(5), released[entry(5)])
     check_releases(state)

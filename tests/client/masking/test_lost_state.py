@@ -66,7 +66,7 @@ def test_private_state_put_back_to_before_the_round_gives_no_shares_away(section
     lose(federation, "")
     for key, data in earlier.items():
         federation.states["alder"].create(key, data)
-    with pytest.raises(LedgerError, match="private state was lost, or put back to an earlier day"):
+    with pytest.raises(LedgerError, match="private state was lost, or rolled back"):
         client_rounds.unmask(federation.client("alder"), "orchard", 0)
 
 
@@ -77,7 +77,7 @@ def test_nothing_is_noted_in_an_account_that_has_lost_its_end() -> None:
     opening, *later = [info.key for info in state.list(keys.LEDGERS)]
     for key in later:
         state.remove(key)
-    with pytest.raises(LedgerError, match="restore the account"):
+    with pytest.raises(LedgerError, match="restore the ledger"):
         client_rounds.unmask(federation.client("alder"), "orchard", 0)
     assert [info.key for info in state.list(keys.LEDGERS)] == [opening]
 

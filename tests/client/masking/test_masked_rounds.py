@@ -118,7 +118,7 @@ def test_a_lost_note_of_the_cohort_frees_nobody_to_answer_for_a_second_one() -> 
     asked = request(federation, "alder")
     fewer = asked.model_copy(update={"members": asked.members[:4]})
     replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), fewer.to_bytes())
-    with pytest.raises(SecondCohort, match="the account notes"):
+    with pytest.raises(SecondCohort, match="the privacy ledger records"):
         client_rounds.unmask(client, "orchard", 0)
 
 

@@ -162,7 +162,7 @@ def test_a_budget_that_asks_for_next_to_no_noise_gets_the_smallest_multiplier():
 
 
 def test_a_budget_below_what_the_accountant_can_show_is_refused():
-    with pytest.raises(ValueError, match="epsilon: expected one that the accountant can show for 100000 steps"):
+    with pytest.raises(ValueError, match="epsilon: expected a value that the accountant can reach in 100000 steps"):
         calibrate_sampled(1e-3, 1e-5, 0.1, 100_000)
 
 

@@ -439,13 +439,17 @@ def test_targets_whose_gradients_have_no_bound_are_refused(inputs: torch.Tensor,
         (EXAMPLE | {"debias": "some"}, {}, "debias: "),
         (EXAMPLE | {"noise_multiplier": 0.1}, {}, "privacy.noise_multiplier: no such field"),
         (EXAMPLE | {"seed": 1}, {}, "privacy.seed: no such field"),  # nothing seeds the noise
-        ({"mechanism": "none"}, {"metrics": NOISED, "client": VALIDATED}, 'metrics.share: "noised" goes with'),
-        (PRIVATE, {"metrics": NOISED, "client": VALIDATED}, 'metrics.share: "noised" goes with .* unit "example" only'),
-        (DP_SGD, {"metrics": NOISED, "client": VALIDATED}, 'metrics.share: "noised" goes with .*"ornstein-uhlenbeck"'),
+        ({"mechanism": "none"}, {"metrics": NOISED, "client": VALIDATED}, 'metrics.share: "noised" works with'),
+        (
+            PRIVATE,
+            {"metrics": NOISED, "client": VALIDATED},
+            'metrics.share: "noised" works with .* unit "example" only',
+        ),
+        (DP_SGD, {"metrics": NOISED, "client": VALIDATED}, 'metrics.share: "noised" works with .*"ornstein-uhlenbeck"'),
         (EXAMPLE, {"metrics": NOISED}, r"metrics.share: .* validation_examples .* missing for \['birch'\]"),
-        (EXAMPLE, {"metrics": {"share": "noised"}, "client": VALIDATED}, "metrics.noise_multiplier: .* needs it"),
-        (EXAMPLE, {"metrics": {"share": "open", "noise_multiplier": 9.0}}, 'belongs to share = "noised"'),
-        (EXAMPLE, {"metrics": {"noise_multiplier": 9.0}}, 'belongs to share = "noised"'),
+        (EXAMPLE, {"metrics": {"share": "noised"}, "client": VALIDATED}, "metrics.noise_multiplier: is required with"),
+        (EXAMPLE, {"metrics": {"share": "open", "noise_multiplier": 9.0}}, 'is required with share = "noised"'),
+        (EXAMPLE, {"metrics": {"noise_multiplier": 9.0}}, 'is required with share = "noised"'),
     ],
 )
 def test_settings_that_contradict_each_other_are_refused_by_name(
@@ -474,12 +478,12 @@ def test_the_adjacency_is_that_of_the_unit_unless_it_is_written():
 def test_numbers_for_which_there_is_no_mechanism_are_refused_before_there_is_a_mechanism(
     changes: dict[str, Any], named: str
 ):
-    with pytest.raises(PrivacyError, match=f"settings of orchard cannot be kept: {named}"):
+    with pytest.raises(PrivacyError, match=f"settings of orchard cannot be satisfied: {named}"):
         mechanism_of_(PRIVATE | changes)
 
 
 def test_noise_on_a_metric_that_cannot_be_drawn_is_refused_before_there_is_a_mechanism():
-    with pytest.raises(PrivacyError, match="settings of orchard cannot be kept: noise_multiplier"):
+    with pytest.raises(PrivacyError, match="settings of orchard cannot be satisfied: noise_multiplier"):
         mechanism_of_(EXAMPLE, metrics={"share": "noised", "noise_multiplier": 1e300}, client=VALIDATED)
 
 

@@ -254,7 +254,7 @@ def test_open_metrics_that_the_client_did_not_agree_to_are_refused():
     federation = Private(settings).opened()
     own = client_settings("alder", settings, share_metrics=False)
     federation.change = lambda client: replace(client, settings=own)
-    with pytest.raises(ConsentRefused, match=r"metrics.share is 'open', share_metrics is not agreed"):
+    with pytest.raises(ConsentRefused, match=r"metrics.share is 'open', but the agreement does not set share_metrics"):
         federation.train()
     assert federation.charges() == []
     assert federation.uploads() == {}
@@ -269,5 +269,5 @@ def test_metrics_that_the_federation_did_not_agree_to_are_rejected():
 
 @pytest.mark.parametrize("mechanism", ["client", "dp-sgd"])
 def test_noised_metrics_are_refused_where_nothing_would_pay_for_them(mechanism: str):
-    with pytest.raises(SettingsError, match=r'metrics.share: "noised" goes with'):
+    with pytest.raises(SettingsError, match=r'metrics.share: "noised" works with'):
         agreed(mechanism, metrics={"share": "noised", "noise_multiplier": METRIC_Z}, client=ROSTER)

@@ -360,8 +360,8 @@ def test_a_client_that_cannot_pay_withdraws_by_name_and_the_round_closes_without
     z = mechanism_of(federation.settings, "alder").event.noise_multiplier
     cost = gaussian_epsilon([z])
     assert (
-        f"BudgetExceeded: alder withdraws from round 0 of orchard: round 0 of orchard would take the account to "
-        f"ε = {cost:.4g}, granted are 2 (unit: one example, add-or-remove; δ = 1e-05)"
+        f"BudgetExceeded: alder withdraws from round 0 of orchard: round 0 of orchard would take the privacy ledger to "
+        f"ε = {cost:.4g}, but the budget is 2 (unit: one example, add-or-remove; δ = 1e-05)"
     ) in [record.getMessage() for record in caplog.records]
 
 
@@ -433,11 +433,11 @@ def test_a_release_whose_entry_was_lost_is_neither_uploaded_nor_followed_by_anot
     federation.states["alder"] = state = Bucket(federation.clock)
     for key, data in objects.items():
         state.create(key, data)
-    with pytest.raises(LedgerError, match=f"{RELEASE} .* in no account; restore"):
+    with pytest.raises(LedgerError, match=f"{RELEASE} .* missing from the privacy ledger; restore"):
         federation.train()
     assert federation.uploads() == {}
     federation.parent_bucket.create(str(keys.Model("orchard", 1)), model_file(federation.settings, 1, FIRST))
-    with pytest.raises(LedgerError, match=f"{RELEASE} .* in no account; restore"):
+    with pytest.raises(LedgerError, match=f"{RELEASE} .* missing from the privacy ledger; restore"):
         federation.train(round_=1)
     assert federation.learners["alder"].calls == [0]
     state.create(f"{LEDGER}000001.json", lost)
@@ -460,7 +460,7 @@ def test_private_state_put_back_to_an_earlier_day_releases_nothing(mechanism: st
             federation.states["alder"].create(key, data)
 
     put_back(earlier)
-    with pytest.raises(LedgerError, match=f"{UPDATE} .* in no account; restore"):
+    with pytest.raises(LedgerError, match=f"{UPDATE} .* missing from the privacy ledger; restore"):
         federation.train(round_=1)
     assert federation.uploads().keys() == {UPDATE}
     put_back(today)
@@ -473,7 +473,7 @@ def test_an_account_for_another_unit_releases_nothing():
     federation.states["alder"] = Bucket(federation.clock)
     Ledger(federation.states["alder"], "data").open("client", "replace-one", bytes(32))
     before = answers(federation.states["alder"])
-    with pytest.raises(LedgerError, match=r"kept for unit client \(replace-one\), the budget is for unit example"):
+    with pytest.raises(LedgerError, match=r"is for unit client \(replace-one\), the budget is for unit example"):
         federation.train()
     assert answers(federation.states["alder"]) == before
     assert federation.learners["alder"].calls == []
@@ -486,10 +486,18 @@ def test_an_account_for_another_unit_releases_nothing():
 @pytest.mark.parametrize(
     ("agreement", "own", "message"),
     [
-        ({"mechanisms": ("none",)}, {}, r"privacy.mechanism is '(ornstein|dp)-.*', agreed are \['none'\]"),
-        ({"max_epsilon": 7.99}, {}, r"privacy.epsilon is 8 \(unit: one example, .* δ = 1e-05\), agreed are at most 7"),
+        (
+            {"mechanisms": ("none",)},
+            {},
+            r"privacy.mechanism is '(ornstein|dp)-.*', but the agreement allows \['none'\]",
+        ),
+        (
+            {"max_epsilon": 7.99},
+            {},
+            r"privacy.epsilon is 8 \(unit: one example, .* δ = 1e-05\), but the agreement allows at most 7",
+        ),
         ({"max_epsilon": None}, {}, r"max_epsilon is not set; .* ε = 8 \(unit: one example"),
-        ({}, {"budget": None}, r"no \[budget\]: nothing may be spent"),
+        ({}, {"budget": None}, r"no \[budget\]: add one to allow privacy spending"),
         ({}, {"unit": "client", "adjacency": "replace-one"}, "protects one example .* is for one client"),
         ({}, {"adjacency": "replace-one"}, r"one example \(add-or-remove\), the budget is for one .*\(replace-one\)"),
     ],

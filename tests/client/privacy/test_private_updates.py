@@ -137,7 +137,7 @@ def test_settings_under_which_nothing_can_be_released_are_refused_before_trainin
     first = model_file(settings, 0, {"weight": np.zeros(10**6, np.float32)})
     parent_rounds.start(federation.parent_bucket, settings, first)
     for act in (federation.train, lambda: noise_of(settings, first)):
-        with pytest.raises(PrivacyError, match="the settings of orchard cannot be kept"):
+        with pytest.raises(PrivacyError, match="the settings of orchard cannot be satisfied"):
             act()
     assert federation.learners["alder"].calls == []
     assert federation.charges() == []
@@ -173,7 +173,7 @@ def test_a_difference_that_is_not_finite_counts_as_nothing_and_only_the_clients_
     federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": u}))
     federation.train()
     assert not federation.update()[0]["weight"].any()
-    assert "the difference is not finite: it counts as 0" in caplog.text
+    assert "the update is not finite and is replaced by 0" in caplog.text
     assert "finite" not in json.dumps(federation.update()[1])
 
 

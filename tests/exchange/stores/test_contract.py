@@ -447,7 +447,7 @@ def test_what_is_no_key_is_refused(bucket: Bucket, method: str) -> None:
 
 def test_what_begins_no_key_is_refused(bucket: Bucket) -> None:
     for prefix in NOT_KEYS:
-        with pytest.raises(ValueError, match="not the beginning of a key"):
+        with pytest.raises(ValueError, match="not a key prefix"):
             list(bucket.store.list(prefix))
 
 

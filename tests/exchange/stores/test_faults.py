@@ -227,7 +227,7 @@ def shorten_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_bytes_of_another_range_are_refused(line: Line) -> None:
     line.store.create("a", b"0123456789")
     line.proxy.always = UNRANGED
-    with pytest.raises(StoreError, match=r"bytes 2-4 of a in .*: no range came") as caught:
+    with pytest.raises(StoreError, match=r"bytes 2-4 of a in .*: received no range") as caught:
         read_range(line.store, "a", 2, 3)
     assert type(caught.value) is StoreError
 

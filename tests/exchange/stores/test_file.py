@@ -33,7 +33,7 @@ def test_a_file_that_its_owner_shows_to_nobody_is_refused(store: FileStore, monk
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(Path, "open", denied)  # the tests may run as root, to whom every file is open
-    with pytest.raises(AccessDenied, match="Permission denied; its owner decides who may read it"):
+    with pytest.raises(AccessDenied, match="Permission denied; ask its owner for read permission"):
         store.read("a")
 
 
@@ -78,7 +78,7 @@ def test_a_full_disk_is_a_stores_error_that_leaves_nothing_behind(store: FileSto
     store.create("a", b"data")
     with no_room(1000):
         for write in (store.create, partial(stream, store)):
-            with pytest.raises(StoreError, match=r"b/c in file://.*was not written: .*make room"):
+            with pytest.raises(StoreError, match=r"b/c in file://.*was not written: .*free some disk space"):
                 write("b/c", bytes(1001))
     assert tree(store.root) == {".tmp": None, "a": b"data"}
     assert store.create("b/c", bytes(1001))
@@ -112,7 +112,7 @@ def test_no_name_reaches_out_of_the_folder(store: FileStore) -> None:
         for method in METHODS.values():
             with pytest.raises(ValueError, match="not a key"):
                 method(store, key)
-        with pytest.raises(ValueError, match="not the beginning of a key"):
+        with pytest.raises(ValueError, match="not a key prefix"):
             list(store.list(key))
     assert tree(outside) == before
     assert [info.key for info in store.list("")] == ["a/b"]

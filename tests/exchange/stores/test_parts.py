@@ -35,10 +35,10 @@ def test_of_an_object_that_ends_before_there_is_what_there_is() -> None:
     ["", "bytes 0-9/1000", "bytes 101-110/1000", "bytes 100-110/1000", "bytes 100-99/1000", "bytes */1000"],
 )
 def test_another_range_than_was_asked_for_is_refused(content_range: str) -> None:
-    with pytest.raises(StoreError, match=r"bytes 100-109 of a: .* came"):
+    with pytest.raises(StoreError, match=r"bytes 100-109 of a: received "):
         filled(content_range, b"0123456789")
 
 
 def test_a_body_that_ends_before_its_range_does_is_no_answer() -> None:
-    with pytest.raises(ProtocolError, match="3 bytes did not come"):
+    with pytest.raises(ProtocolError, match="3 bytes were not received"):
         filled("bytes 100-109/1000", b"0123456")

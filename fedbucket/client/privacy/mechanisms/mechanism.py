@@ -134,4 +134,4 @@ class Mechanism(ABC):
 
 def cannot_be_kept(settings: FederationSettings, error: ValueError) -> PrivacyError:
     """Return the error that says which number of the settings allows no mechanism."""
-    return PrivacyError(f"the settings of {settings.name} cannot be kept: {error}")
+    return PrivacyError(f"the settings of {settings.name} cannot be satisfied: {error}")

@@ -109,7 +109,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             return difference  # a sum of clipped gradients
         bounded, _, finite = clip_l2(difference, self.privacy.clip_norm)
         if not finite:
-            log.warning("the difference is not finite: it counts as 0")
+            log.warning("the update is not finite and is replaced by 0")
         return bounded
 
     def _process(self, dimension: int) -> OrnsteinUhlenbeck:
