@@ -16,12 +16,6 @@ index=https://download.pytorch.org/whl/cpu
 if [ "${1:-}" = --tables ]; then
   requirements="${requirements%.txt}-tables.txt" index=
   shift
-else
-  # Azure has no room for pyarrow beside PyTorch.
-  without_pyarrow=$(mktemp)
-  trap 'rm -f "$without_pyarrow"' EXIT
-  grep -v '^pyarrow==' "$requirements" >"$without_pyarrow"
-  requirements=$without_pyarrow
 fi
 folder="${1:?"usage: deploy/azure-libraries.sh [--tables] FOLDER [REQUIREMENTS]"}"
 if [ $# -gt 1 ]; then set -- -r "$2"; else set -- --no-deps; fi # ours are complete, and those of a task need not be

@@ -62,6 +62,12 @@ def command(
             click.echo(f"{sha256(written.read_bytes())}  {written}")
     if libraries:
         _tell_size(client)
+        if not (libraries / "pyarrow").is_dir():
+            click.echo(
+                f"warning: {libraries} lacks pyarrow, so this client cannot read Parquet. "
+                "Run deploy/azure-libraries.sh again.",
+                err=True,
+            )
     if lost:
         click.echo(f"{client} held libraries, and holds none now: add them again with --libraries.", err=True)
 

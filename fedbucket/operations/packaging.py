@@ -7,7 +7,7 @@ from zipfile import ZIP_DEFLATED, ZIP_STORED, ZipFile, ZipInfo
 
 import fedbucket
 from fedbucket.exchange.errors import SettingsError
-from fedbucket.operations.azure_libraries import PLACE, libraries
+from fedbucket.operations.azure_libraries import PLACE, libraries, strip_symbols
 
 _BELOW = {
     "parent": ("exchange", "tables", "learners", "aggregator"),
@@ -101,6 +101,6 @@ def _write(path: Path, files: list[tuple[str, Path]], imported: bytes) -> None:
         for name, file in sorted(files):
             info = ZipInfo(name, _EPOCH)
             info.external_attr = _MODE
-            content = file.read_bytes() + (imported if name == _REQUIREMENTS else b"")
+            content = strip_symbols(name, file.read_bytes()) + (imported if name == _REQUIREMENTS else b"")
             # Ours are not compressed: zlib's output is not the same everywhere.
             zip_.writestr(info, content, ZIP_DEFLATED if name.startswith(PLACE) else ZIP_STORED)
