@@ -121,6 +121,8 @@ class LocalFederation:
                 put(self._store, str(keys.Settings(settings.name)), settings.to_bytes())
                 if init is not None:
                     put(self._store, str(keys.Model(settings.name, 0)), init)
+                if self._has_test and settings.table is not None:  # it may have been added or replaced since
+                    self._pool.call("look_at_test")
                 self._note_found(newest)
                 self._pool.fit(self._store.stat(str(keys.Model(settings.name, newest))).size)
         except DifferentContent as error:

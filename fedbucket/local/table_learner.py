@@ -8,7 +8,7 @@ import numpy as np
 
 from fedbucket.client import consent
 from fedbucket.client.assignment import Learn
-from fedbucket.client.data import client_source, data_source
+from fedbucket.client.data import client_source
 from fedbucket.client.preflight import Looked
 from fedbucket.client.table_sums import TableSums
 from fedbucket.exchange import keys
@@ -22,6 +22,7 @@ from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.plans import study_of
 from fedbucket.learners.scores import Places, Scores
 from fedbucket.learners.table_metrics import measure, score_constant, score_outputs
+from fedbucket.local.common_test_set import open_test_source, refuse_unfit_test
 from fedbucket.local.learner import Learner
 from fedbucket.operations.start import first_table_model
 from fedbucket.runs.folder import FederationFolder, RunFolder
@@ -56,6 +57,7 @@ class TableLearner(Learner):
         return Looked([], {}, None)
 
     def look_at_test(self) -> None:
+        refuse_unfit_test(self._federation, self._run, self._table)
         if self._test is not None and not len(self._test):
             raise TaskError(f"local.toml, test: expected rows with an agreed value in {self._table.target!r}, got none")
 
@@ -110,7 +112,6 @@ class TableLearner(Learner):
 
     @cached_property
     def _test(self) -> Columns | None:
-        if self._federation.local.test is None:
+        if (source := open_test_source(self._federation, self._run)) is None:
             return None
-        source = data_source(self._federation.path, self._federation.local.test, self._run.data)
-        return join_columns(list(read_split(Path(source), self._table.model_copy(update={"person": None}))))
+        return join_columns(list(read_split(source, self._table.model_copy(update={"person": None}))))

@@ -16,7 +16,7 @@ from torch.utils.data import ConcatDataset, Dataset
 from fedbucket.client import consent
 from fedbucket.client.assignment import Learn
 from fedbucket.client.checkpoints import Checkpoint, Saves
-from fedbucket.client.data import client_source, data_source
+from fedbucket.client.data import client_source
 from fedbucket.client.preflight import Looked
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.exchange import keys
@@ -35,6 +35,7 @@ from fedbucket.learners.neural.task import Task, first, load_task, task_of
 from fedbucket.learners.neural.training import predictions
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.learners.scores import Places, Scores
+from fedbucket.local.common_test_set import open_test_source, refuse_unfit_test
 from fedbucket.local.learner import Functions, Learner
 from fedbucket.operations.start import first_model_of
 from fedbucket.runs.folder import FederationFolder, RunFolder
@@ -111,6 +112,9 @@ class TorchLearner(Learner):
 
     def look_at_test(self) -> None:
         """Try an untrained model on the test set, if there is one, so that what fails there fails at once."""
+        agreement = consent.agreed(self._federation.clients[self._settings.roster[0]], self._settings.name)
+        if self._settings.table is not None and agreement.task == "table":
+            refuse_unfit_test(self._federation, self._run, self._settings.table)
         if (test := self._test()) is not None:
             task = self._task(self._settings.roster[0])
             tried = predictions(task, self._tried_module, test, "cpu")
@@ -200,10 +204,9 @@ class TorchLearner(Learner):
 
     def _test(self) -> Dataset[Any] | None:
         """Return the test set; None if local.toml names none."""
-        if self._federation.local.test is None:
+        if (source := open_test_source(self._federation, self._run)) is None:
             return None
         task = self._task(self._settings.roster[0])
-        source = data_source(self._federation.path, self._federation.local.test, self._run.data)
         try:
             dataset = task.data(source, "test")
         except TaskError as error:

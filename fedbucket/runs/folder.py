@@ -24,6 +24,7 @@ from fedbucket.exchange.settings import (
     ClientSettings,
     Count,
     FederationSettings,
+    FileFormat,
     TrainSettings,
     read_client,
     read_federation,
@@ -44,6 +45,7 @@ class LocalSettings(Document):
         baselines: also train each client alone, and one model on all data, to convergence and without noise.
         keep_bytes: how much the updates of a run may take; beyond it those of the earliest rounds are removed.
         baseline_train: how; as the federation trains, if None.
+        file: how `test` is written, as in a client.toml.
     """
 
     test: str | None = None
@@ -51,6 +53,7 @@ class LocalSettings(Document):
     baselines: bool = True
     keep_bytes: Count = 2_000_000_000
     baseline_train: TrainSettings | None = None
+    file: FileFormat | None = None
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,41 @@
+"""The common test set of local.toml, declared and checked like a site's file."""
+
+from fedbucket.client.data import data_source
+from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.settings import Table
+from fedbucket.exchange.visible import visible
+from fedbucket.runs.folder import FederationFolder, RunFolder
+from fedbucket.tables.declaring import format_declaration
+from fedbucket.tables.fitness import assess
+from fedbucket.tables.sources import Source
+
+
+def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None:
+    """Return the source of the test set with its `[file]` declaration; None if local.toml names none."""
+    local = federation.local
+    if local.test is None:
+        return None
+    source = data_source(federation.path, local.test, run.data)
+    return Source.of(source, local.file) if local.file else source
+
+
+def refuse_unfit_test(federation: FederationFolder, run: RunFolder, table: Table) -> None:
+    """Raise TaskError if the test set would be misread, with the lines that local.toml needs."""
+    where = federation.path / "local.toml"
+    if table.version == 1:
+        if federation.local.file is not None:
+            raise TaskError(f"{where}: [file] needs `version = 2` in [table]: remove it, or set that version")
+        return
+    if (source := open_test_source(federation, run)) is None:
+        return
+    try:
+        fitness = assess(source, table.model_copy(update={"person": None}))
+    except TaskError as error:
+        raise TaskError(visible(f"{where}, test: {error}")) from error
+    if not fitness.problems:
+        return
+    lines = [f"{where}, test: {source} would be misread. Declare how it is written in local.toml:"]
+    lines += [f"  {problem}" for problem in fitness.problems if "client.toml" not in problem]
+    if fitness.proposed is not None:
+        lines += ["", format_declaration(fitness.proposed)]
+    raise TaskError(visible("\n".join(lines)))
