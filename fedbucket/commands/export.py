@@ -6,9 +6,11 @@ from tempfile import TemporaryDirectory
 
 import click
 
-from fedbucket.commands.terminal import FEDERATION, plain_errors
+from fedbucket.commands.terminal import FEDERATION, FILE, plain_errors
+from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.visible import visible
 from fedbucket.models.files import replacing
+from fedbucket.models.site_format import list_unapplied
 from fedbucket.report.recorded import Recorded
 from fedbucket.runs import export
 from fedbucket.runs.lookup import model_file, recorded, run_path
@@ -25,7 +27,12 @@ _PAUSE = 15  # seconds between two exports of a run that goes on
 @click.option("--out", help="A folder, or MLflow's tracking URI  [default: RUN/FORM, or what MLflow is set to]")
 @FEDERATION
 @click.option("--follow", is_flag=True, help="Keep exporting until the run finishes.")
-def command(run: str, form: str, out: str | None, federation: str | None, follow: bool) -> None:
+@click.option(
+    "--client", type=FILE, help="ONNX: a client.toml whose [file] units, codes and formats the graph applies."
+)
+def command(
+    run: str, form: str, out: str | None, federation: str | None, follow: bool, client: Path | None = None
+) -> None:
     """Export a run to an experiment tracker, or its table model to ONNX.
 
     RUN is a run folder, its name under runs/, or the URL of a parent bucket. The export has the settings, all metrics,
@@ -38,8 +45,10 @@ def command(run: str, form: str, out: str | None, federation: str | None, follow
         if follow:
             raise click.UsageError("--follow cannot be combined with --to onnx")
         with plain_errors("onnx"):
-            click.echo(_export_onnx(run, federation, out))
+            click.echo(_export_onnx(run, federation, out, client))
         return
+    if client:
+        raise click.UsageError("--client needs --to onnx")
     with plain_errors(form if form in ("mlflow", "tensorboard") else None):
         if out is None and "://" in run and form != "mlflow":
             raise click.UsageError("for a bucket name the folder with --out FOLDER")
@@ -52,22 +61,29 @@ def command(run: str, form: str, out: str | None, federation: str | None, follow
         click.echo(where)
 
 
-def _export_onnx(run: str, federation: str | None, out: str | None) -> Path:
+def _export_onnx(run: str, federation: str | None, out: str | None, client: Path | None) -> Path:
     """Return the file that was written."""
-    from fedbucket.models.onnx_export import to_onnx  # imports onnx
+    from fedbucket.models.onnx_export import describe_inputs, to_onnx  # imports onnx
 
     if out is None and ("://" in run or Path(run).is_file()):
         raise click.UsageError("name the file with --out FILE.onnx")
     model = find_table_model(run, federation)
     model.require_fitted(run)
-    content, path = to_onnx(model), Path(out) if out else run_path(run) / "onnx"
+    declared = read_client(client).file if client else None
+    content, path = to_onnx(model, declared), Path(out) if out else run_path(run) / "onnx"
     if path.suffix != ".onnx":
         path /= "model.onnx"
     path.parent.mkdir(parents=True, exist_ok=True)
     with replacing(path) as draft:
         draft.write_bytes(content)
-    for line in (f"privacy: {model.privacy}", *(f"warning: {each}" for each in model.warnings)):
-        click.echo(visible(line), err=True)
+    lines = [
+        f"The graph expects {f'values as {client} declares them' if client else 'the agreed units and categories'}. "
+        "Unlike `predict`, it detects nothing and reports no unfit values. Its inputs:",
+        *(f"  {each}" for each in describe_inputs(model, declared)),
+        f"privacy: {model.privacy}",
+        *(f"warning: {each}" for each in (*model.warnings, *list_unapplied(run, client, model.table))),
+    ]
+    click.echo(visible("\n".join(lines)), err=True)
     return path
 
 

@@ -16,6 +16,7 @@ from fedbucket.exchange.visible import visible
 from fedbucket.models.files import replacing
 from fedbucket.models.input_check import InputCheck
 from fedbucket.models.scoring import write_predictions
+from fedbucket.models.site_format import list_unapplied
 from fedbucket.models.table_model import TableModel
 from fedbucket.runs.table_models import find_table_model
 from fedbucket.tables.declaring import column_heading, format_declaration, toml_value
@@ -58,6 +59,8 @@ def command(
             _refuse_overwriting(out, [Path(table), Path(model), *filter(None, [settings, client])])
             found = find_table_model(model, federation, settings)
             found.require_fitted(model)
+            for warning in list_unapplied(model, client, found.table):
+                click.echo(visible(f"warning: {warning}"), err=True)
             rows = _open_source(table, client, Path(scratch))
             if found.table.version > 1:
                 rows = _complete_declaration(rows, found.table)

@@ -40,6 +40,8 @@ def can_parse(date_format: str | None) -> bool:
     """Return whether the graph can read dates of a `strptime` format."""
     if date_format is None:
         return True
+    if "%" not in date_format:  # "excel"
+        return False
     fields = [re.findall("%.", field) for field in _FIELDS.findall(date_format)]
     joined = [field for field in fields if len(field) > 1 and _DATE_PART.search("".join(field))]
     return all(directive in _PATTERNS for field in fields for directive in field) and all(
@@ -52,9 +54,17 @@ def parse_dates(graph: Graph, texts: str, date_format: str | None) -> str:
     texts = graph.strip(texts)
     if date_format is not None:
         return _parse(graph, texts, date_format)
-    day = graph.partition(graph.partition(texts, "T")[0], " ")[0]
-    extended = _parse(graph, day, "%Y-%m-%d", is_padded=True)
-    return graph.op("Where", graph.op("IsNaN", extended), _parse(graph, day, "%Y%m%d"), extended)
+    extended = parse_iso_dates(graph, texts)
+    return graph.op("Where", graph.op("IsNaN", extended), _parse(graph, _drop_time(graph, texts), "%Y%m%d"), extended)
+
+
+def parse_iso_dates(graph: Graph, texts: str) -> str:
+    """Return the ordinal day of each text such as 2026-12-31, with or without a time; NaN for any other."""
+    return _parse(graph, _drop_time(graph, graph.strip(texts)), "%Y-%m-%d", is_padded=True)
+
+
+def _drop_time(graph: Graph, texts: str) -> str:
+    return graph.partition(graph.partition(texts, "T")[0], " ")[0]
 
 
 def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) -> str:

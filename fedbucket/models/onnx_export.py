@@ -5,7 +5,7 @@ a date. The outputs are `prediction`, shape (n,), and for a classification `prob
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import reduce
 from itertools import product
 from unicodedata import normalize
@@ -19,11 +19,12 @@ from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.nodes import KNOTS
 from fedbucket.models.dense import DenseModel
-from fedbucket.models.onnx_dates import can_parse, parse_dates
+from fedbucket.models.onnx_dates import can_parse, parse_dates, parse_iso_dates
 from fedbucket.models.onnx_graph import Graph
 from fedbucket.models.table_model import TableModel
 from fedbucket.tables.cells import word
 from fedbucket.tables.encoding import Floats, ends, places
+from fedbucket.tables.normalising import level_key, parse_day, parse_number
 from fedbucket.tables.parsing import index_levels, parse_raw
 from fedbucket.tables.raw import RawColumn
 from fedbucket.tables.sources import RawBlock
@@ -33,10 +34,14 @@ _IR_VERSION = 9
 _CASELESS = ("true", "false", "", "na", "n/a", "nan", "null", "<na>", "#n/a", "?")  # as `cells.word` reads them
 
 
-def to_onnx(model: TableModel) -> bytes:
-    """Return the model as an ONNX file; raises TaskError for a date format that ONNX cannot parse."""
-    graph, table = Graph(), model.table
-    parsed = {name: _parse(graph, name, column, table.version) for name, column in table.features.items()}
+def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
+    """Return the model as an ONNX file; raises TaskError for a date format that ONNX cannot parse.
+
+    Args:
+        declared: a site's `[file]` section, whose units, codes, category maps and date formats the graph then applies.
+    """
+    graph, table, declared = Graph(), model.table, _effective(model, declared)
+    parsed = {name: _parse(graph, name, column, table.version, declared) for name, column in table.features.items()}
     if isinstance(model.predictor, AdditiveModel):
         scores = _additive_scores(graph, model.predictor, parsed)
     else:
@@ -54,32 +59,85 @@ def to_onnx(model: TableModel) -> bytes:
         producer_version=__version__,
     )
     described = {"table": table.to_bytes().decode(), "privacy": model.privacy}
+    described["inputs"] = "\n".join(describe_inputs(model, declared))
     helper.set_model_props(exported, {"classes": json.dumps(model.classes), **described})
     checker.check_model(exported)
     return bytes(exported.SerializeToString())
 
 
-def _parse(graph: Graph, name: str, column: Numeric | Category | Date, version: int) -> str:
+def describe_inputs(model: TableModel, declared: FileFormat | None = None) -> Iterator[str]:
+    """Yield one line per input of the graph: what it accepts, and what becomes of anything else."""
+    declared, version = _effective(model, declared), model.table.version
+    for name, column in model.table.features.items():
+        own, codes = declared.column(name), _list_codes(declared, name)
+        if isinstance(column, Numeric):
+            unit = f" in {column.unit}" if column.unit else ""
+            if (own.factor, own.offset) != (1, 0):
+                unit = f" in the site's unit (the graph computes value × {own.factor:g} + {own.offset:g})"
+            accepted = f"float64{unit}; NaN is missing"
+        elif isinstance(column, Category):
+            levels = ", ".join(map(repr, dict.fromkeys([*(own.levels or ()), *column.levels])))
+            cases = " (also in lower, upper or title case)" if version > 1 else ""
+            accepted = f"string, one of {levels}{cases}; other spellings may count as an unknown category"
+        else:
+            form = _date_format(declared, name, column)
+            forms = dict.fromkeys([form or "%Y-%m-%d", *(["%Y-%m-%d"] if version > 1 else [])])
+            accepted = f"string, a date as {' or '.join(forms)}; other spellings may count as missing"
+        source = f" (the file's {own.name!r})" if own.name else ""
+        yield f"{name!r}{source}: {accepted}" + (f"; missing-value codes: {', '.join(codes)}" if codes else "")
+
+
+def _effective(model: TableModel, declared: FileFormat | None) -> FileFormat:
+    """Return the declaration that `predict` applies: version 1 has none."""
+    return declared if declared is not None and model.table.version > 1 else FileFormat()
+
+
+def _list_codes(declared: FileFormat, name: str) -> list[str]:
+    return [*declared.missing, *declared.column(name).missing]
+
+
+def _date_format(declared: FileFormat, name: str, column: Date) -> str | None:
+    return declared.column(name).date_format or declared.date_format or column.format
+
+
+def _parse(graph: Graph, name: str, column: Numeric | Category | Date, version: int, declared: FileFormat) -> str:
     """Return a column as `tables.columns.Parsed` has it."""
     if isinstance(column, Category):
-        return graph.look_up(graph.strip(name), _list_spellings(column, version), len(column.levels))
+        return graph.look_up(graph.strip(name), _list_spellings(name, column, version, declared), len(column.levels))
+    own, codes = declared.column(name), _list_codes(declared, name)
     if isinstance(column, Numeric):
-        return graph.op("Where", graph.op("IsInf", name), np.nan, name)
-    if not can_parse(column.format):
+        values = _drop_codes(graph, name, [parse_number(level_key(code), "") for code in codes])
+        if (own.factor, own.offset) != (1, 0):
+            values = graph.op("Add", graph.op("Mul", values, float(own.factor)), float(own.offset))
+        return graph.op("Where", graph.op("IsInf", values), np.nan, values)
+    if not can_parse(form := _date_format(declared, name, column)):
         raise TaskError(
-            f"ONNX cannot parse the dates of {name!r}, whose format is {column.format!r}: expected years, months, days "
+            f"ONNX cannot parse the dates of {name!r}, whose format is {form!r}: expected years, months, days "
             "and times, with a separator beside any month name. Use `fedbucket predict` or `fedbucket.load`"
         )
-    return parse_dates(graph, name, column.format)
+    days = parse_dates(graph, name, form)
+    if version > 1 and form:
+        iso = parse_iso_dates(graph, name)
+        days = graph.op("Where", graph.op("IsNaN", iso), days, iso)
+    return _drop_codes(graph, days, [parse_day(code, form) for code in codes])
 
 
-def _list_spellings(column: Category, version: int) -> dict[str, int]:
+def _drop_codes(graph: Graph, values: str, codes: Sequence[float]) -> str:
+    """Return the values with NaN for each missing-value code."""
+    for code in codes:
+        if not np.isnan(code):
+            values = graph.op("Where", graph.op("Equal", values, code), np.nan, values)
+    return values
+
+
+def _list_spellings(name: str, column: Category, version: int, declared: FileFormat) -> dict[str, int]:
     """Return the index of each level, under every spelling that `places` accepts (up to six zeros after a point).
 
     Of the spellings that version 2 adds, these are listed: lower, upper and title case, in Unicode forms NFC and NFD.
     """
-    spellings = {level.strip() for level in column.levels}
-    spellings |= {word(level) + ("." + "0" * zeros) * (zeros > 0) for level in column.levels for zeros in range(7)}
+    levels = [*column.levels, *(declared.column(name).levels or ()), *_list_codes(declared, name)]
+    spellings = {level.strip() for level in levels}
+    spellings |= {word(level) + ("." + "0" * zeros) * (zeros > 0) for level in levels for zeros in range(7)}
     for text in _CASELESS:
         spellings |= set(map("".join, product(*zip(text, text.upper(), strict=True))))
     cells: Sequence[str] = sorted(spellings)
@@ -87,7 +145,7 @@ def _list_spellings(column: Category, version: int) -> dict[str, int]:
         spellings |= index_levels(column.levels)[1].keys()
         cased = {case(text) for text in spellings for case in (str, str.lower, str.upper, str.title, str.capitalize)}
         texts = sorted({normalize(form, text) for text in cased for form in ("NFC", "NFD")} | spellings)
-        cells = parse_raw({"": column}, RawBlock({"": RawColumn(texts)}, ""), FileFormat())[""]
+        cells = parse_raw({name: column}, RawBlock({name: RawColumn(texts)}, ""), declared)[name]
     found = zip(cells, places(column, cells).tolist(), strict=True)
     return {text: index for text, index in found if index < len(column.levels)}
 
