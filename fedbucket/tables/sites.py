@@ -14,6 +14,7 @@ from fedbucket.tables.cells import word
 from fedbucket.tables.declaring import column_heading, toml_value
 from fedbucket.tables.detection import MOSTLY, Detection, count_dates, detect, read_numbers
 from fedbucket.tables.normalising import level_key, name_key, parse_day, parse_number, tidy_text
+from fedbucket.tables.parsing import index_levels
 from fedbucket.tables.raw import thousands_mark
 from fedbucket.tables.sources import Source, declaration_of, read_names
 
@@ -81,6 +82,7 @@ class Sites:
         for text in () if is_number or is_date else dict(total.most_common()):
             key, tidy = level_key(text), tidy_text(text)
             spellings.setdefault(key, key if _PLAIN.fullmatch(tidy) else word(tidy))
+        spellings |= {key: spellings[kept] for key, kept in _merge_booleans(list(spellings)).items()}
         return [
             _write_numbers(found, own)
             if is_number
@@ -93,7 +95,7 @@ class Sites:
     def list_doubts(self, name: str, kind: str) -> Iterator[str]:
         """Yield why a column that is proposed as `kind` may be misread."""
         for found, own in self._each(name):
-            where = f"in {column_heading(name)} of the client of {Path(found.source).name}"
+            where = f"in {column_heading(name)} of the client of {self._label(found)}"
             if own in found.ambiguous:
                 reason, setting, guess = found.ambiguous[own]
                 yield f"{reason}: confirm `{setting} = {toml_value(guess)}` {where}"
@@ -109,7 +111,7 @@ class Sites:
             yield f'is read as numbers, but {code!r} looks like a code: if so, make it a kind = "category"'
         if len(self.files) == 1:
             return
-        numbers = [(read_numbers(found, own), Path(found.source).name) for found, own in self._each(name)]
+        numbers = [(read_numbers(found, own), self._label(found)) for found, own in self._each(name)]
         spans = [(*_find_middle(each), file) for each, file in numbers if len(each) > _FEW]
         if spans and (low := min(spans, key=lambda span: span[1]))[1] < (high := max(spans))[0]:
             yield (
@@ -119,14 +121,35 @@ class Sites:
 
     def _compare_levels(self, name: str) -> Iterator[str]:
         keys = [found for each in self.values(name) if len(found := set(map(level_key, each)) - {""}) > 1]
+        merged = _merge_booleans(sorted(set().union(*keys)))
+        keys = [{merged.get(key, key) for key in each} for each in keys]
         if apart := next(((one, other) for one in keys for other in keys if not one & other), None):
             yield (
                 f"has {min(apart[0])!r} in one file and {min(apart[1])!r} in another, and no value in both: if the "
                 f"spellings differ, declare `levels` in {column_heading(name)}"
             )
 
+    def _label(self, found: Detection) -> str:
+        """Return a file's name, with as many folders as tell it from the others."""
+        own, others = Path(found.source).parts, [Path(file).parts for file in self.files]
+        unique = (depth for depth in range(1, len(own)) if sum(each[-depth:] == own[-depth:] for each in others) == 1)
+        return str(Path(*own[-next(unique, 1) :]))
+
     def _each(self, name: str) -> list[tuple[Detection, str]]:
         return [(found, own[name]) for found, own in zip(self.detections, self._own, strict=True)]
+
+
+def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
+    """Return the level that each key is read as, if all are yes/no, true/false or the like; otherwise nothing.
+
+    Digits are not merged with words: which of 0 and 1 means yes is the site's to confirm.
+    """
+    present = set(keys) - {""}
+    for pair in (("no", "yes"), ("false", "true")):
+        places = index_levels(pair)[1]
+        if set(pair) <= present <= places.keys() - {"0", "1"}:
+            return {key: pair[places[key]] for key in present}
+    return {}
 
 
 def _match_names(names: Sequence[str], own: Sequence[str]) -> dict[str, str]:

@@ -1,0 +1,31 @@
+"""What `new` makes of sites that write one column differently."""
+
+from fedbucket.tables.checking import check
+from fedbucket.tables.proposal import propose
+
+
+def write_site(folder, smoker=("no", "yes"), scale=1):
+    folder.mkdir()
+    rows = "".join(f"{(50 + row % 31) * scale},{smoker[row % 3 == 0]},{smoker[row % 2]}\n" for row in range(120))
+    (folder / "data.csv").write_text(f"dose,smoker,target\n{rows}")
+    return folder / "data.csv"
+
+
+def test_spellings_of_yes_and_no_become_two_levels_that_every_site_fits(tmp_path):
+    spellings = [("no", "yes"), ("False", "True"), ("N", "Y")]
+    files = [write_site(tmp_path / each[0], each) for each in spellings]
+    proposal = propose(files)
+    assert proposal.table.columns["smoker"].levels == proposal.table.classes == ("no", "yes")
+    assert not proposal.doubtful
+    assert [check(file, proposal.table).classes for file in files] == [{"no": 60, "yes": 60}] * 3
+
+
+def test_other_codes_are_not_taken_for_yes_and_no(tmp_path):
+    proposal = propose([write_site(tmp_path / "a"), write_site(tmp_path / "b", ("1", "2"))])
+    assert "spellings differ" in proposal.doubtful["smoker"]
+
+
+def test_files_of_one_name_are_told_apart_by_their_folders(tmp_path):
+    doubt = propose([write_site(tmp_path / "north"), write_site(tmp_path / "south", scale=88)]).doubtful["dose"]
+    assert " in north/data.csv" in doubt
+    assert " in south/data.csv" in doubt
