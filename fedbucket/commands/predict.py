@@ -24,6 +24,7 @@ from fedbucket.tables.detection import detect
 from fedbucket.tables.sources import Source
 
 _OVERRIDE = "--allow-out-of-range"
+_DECLARE = ", declare its `factor`, `missing` codes or `date_format` in the [file] section of --client"
 
 
 @click.command(name="predict")
@@ -68,7 +69,8 @@ def command(
                 with draft.open("w", encoding="utf-8", newline="") as file:
                     check = write_predictions(found, rows, keep, file)
                 if not allow_out_of_range:
-                    check.refuse_mismatch(str(table), _OVERRIDE)
+                    remedy = "Convert the column" + _DECLARE * (found.table.version > 1)
+                    check.refuse_mismatch(str(table), _OVERRIDE, remedy)
         except FedbucketError as error:
             raise FedbucketError(visible(str(error))) from error
         if out is None:

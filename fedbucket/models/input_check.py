@@ -57,12 +57,13 @@ class InputCheck:
         """Return one line for each column and kind of cell that was counted."""
         return [self._describe(name, kind) for (name, kind), count in self._counts.items() if count]
 
-    def refuse_mismatch(self, source: str, override: str) -> None:
+    def refuse_mismatch(self, source: str, override: str, remedy: str = "Convert the column") -> None:
         """Raise TaskError if most values of a numeric or date column are out of range or unreadable.
 
         Args:
             source: what the rows are called in the message.
             override: how the user can score them anyway.
+            remedy: how the user can correct the column.
         """
         if self.rows < FEWEST_ROWS:
             return
@@ -74,9 +75,7 @@ class InputCheck:
                 problems += [f"  {self._describe(name, kind)}" for kind, count in counts.items() if count]
         if problems:
             heading = f"{source}: most values of a column do not fit the model, probably another unit or format:"
-            raise TaskError(
-                "\n".join([heading, *problems, f"Convert the column, or score it as it is with {override}."])
-            )
+            raise TaskError("\n".join([heading, *problems, f"{remedy}, or score it as it is with {override}."]))
 
     def _count_outside(self, name: str, values: Floats) -> int:
         low, high = self._ranges[name]

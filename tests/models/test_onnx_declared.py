@@ -38,6 +38,8 @@ def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
         assert "value × 0.5 + 1" in stated
         assert "%m/%d/%Y or %Y-%m-%d" in stated
     assert "%d.%m.%Y or %Y-%m-%d" in cli("export", run, "--to", "onnx").stderr
+    months = write_table(tmp_path / "months.csv", [[row, 600 + row, 1, "north", "", ""] for row in range(30)])
+    assert "`factor`" in cli("predict", run, months, status=1).stderr
     client.write_text(client.read_text().replace("%m/%d/%Y", "excel"))
     assert "cannot parse the dates" in cli("export", run, "--to", "onnx", "--client", client, status=1).stderr
 
