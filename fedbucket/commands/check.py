@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -30,6 +31,7 @@ from fedbucket.operations.agreed_settings import find_agreed_settings
 from fedbucket.tables.checking import Checked
 from fedbucket.tables.declaring import format_declaration, update_declaration
 from fedbucket.tables.fitness import Fitness, assess
+from fedbucket.tables.progress import show_reading
 from fedbucket.tables.sources import Source
 from fedbucket.wording import count, percent, series, some
 
@@ -46,7 +48,7 @@ def command(client: Path, federation: str | None, as_json: bool, fix: bool = Fal
     federation.toml beside or above CLIENT. Nothing is sent. The output is computed without noise, so keep it private.
     Exits with 1 if the table does not match.
     """
-    with plain_errors(), tempfile.TemporaryDirectory() as cache:
+    with plain_errors(), show_reading(sys.stderr), tempfile.TemporaryDirectory() as cache:
         own = read_client(client)
         settings = find_agreed_settings(client, own, federation)
         if settings.table is None:

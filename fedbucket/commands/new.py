@@ -1,6 +1,7 @@
 """`fedbucket new`."""
 
 import shlex
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from fedbucket.scaffold import new_federation
 from fedbucket.scaffold.deployed import deployed_federation
 from fedbucket.scaffold.templates import TEMPLATES
 from fedbucket.scaffold.trial import federation_from
+from fedbucket.tables.progress import show_reading
 from fedbucket.tables.proposal import FEWEST_PERSONS, Proposal
 from fedbucket.wording import count
 
@@ -60,7 +62,7 @@ def command(
         raise click.UsageError("expected tables behind --from: fedbucket new NAME --from a.csv b.csv")
     if sum(each is not None for each in (first, cards, template)) > 1:
         raise click.UsageError("expected one of --from, --template and --deployed")
-    with plain_errors():
+    with plain_errors(), show_reading(sys.stderr):
         if first is not None:
             files, proposal = federation_from(path, [first, *others], target, model, person)
             click.echo(visible("\n".join([*map(str, files), "", *_told(path / "federation.toml", proposal)])))

@@ -20,6 +20,7 @@ from fedbucket.extras import require_run_extra
 from fedbucket.report.compared import compare
 from fedbucket.runs.folder import RunFolder
 from fedbucket.runs.lookup import recorded
+from fedbucket.tables.progress import show_reading
 
 _TUNING = "tuning settings on private data is outside any privacy guarantee: no ledger counts it"
 
@@ -82,7 +83,7 @@ def command(
             raise click.UsageError("--emulators can be combined only with --out, --init, --chaos and --json")
         run_on_emulators(federation, emulators, out, init, chaos, as_json)
         return
-    with plain_errors(None, *([_ANEW] if simulate else [])):
+    with plain_errors(None, *([_ANEW] if simulate else [])), show_reading(None if as_json else sys.stderr):
         changes = dict(_change(each) for each in changed) | ({"rounds": rounds} if rounds else {})
         require_run_extra(read_federation(federation, changes))
         from fedbucket.local.progress import log_beside_the_line  # here and not above: --help needs none of it

@@ -11,8 +11,12 @@ from numpy.typing import NDArray
 from pyarrow import compute, csv
 
 from fedbucket.exchange.errors import TaskError
-from fedbucket.tables.limits import MAX_CELL
+from fedbucket.tables.limits import MAX_CELL, LimitExceeded
+from fedbucket.tables.progress import Advance
 from fedbucket.tables.raw import BLOCK_ROWS, Indices, RawColumn, RawTable, typed_text
+
+_BLOCK_BYTES = 2**25  # of Parquet that are decoded at a time
+_CACHED = 2**17  # bytes of CSV that are parsed at a time, so that they stay in the CPU cache
 
 
 class ArrowText(RawColumn):
@@ -88,10 +92,13 @@ def split_lines(text: str, separator: str, quoting: bool, width: int, places: Se
             return None
     names = [str(place) for place in range(width)]
     used = [names[place] for place in dict.fromkeys(places)]
+    block_size = max(
+        _CACHED, min(256 * data.find(b"\n"), len(data) + 1)
+    )  # with a longer row than that, the caller splits the lines
     try:
         table = csv.read_csv(
             pa.BufferReader(data),
-            csv.ReadOptions(column_names=names, use_threads=False, block_size=len(data) + 1),
+            csv.ReadOptions(column_names=names, use_threads=False, block_size=block_size),
             csv.ParseOptions(delimiter=separator, quote_char='"' if quoting else False),
             csv.ConvertOptions(
                 column_types=dict.fromkeys(used, pa.string()),
@@ -111,12 +118,16 @@ def open_parquet(path: Path) -> RawTable:
     """Open a Parquet file; raises TaskError if it is damaged."""
     from pyarrow import parquet
 
-    def read(places: Sequence[int]) -> Iterator[list[RawColumn]]:
-        wanted = [names[place] for place in places]
+    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        wanted, done = [names[place] for place in places], 0
         try:
             with parquet.ParquetFile(path, coerce_int96_timestamp_unit="ms") as file:
-                for batch in file.iter_batches(BLOCK_ROWS, columns=list(dict.fromkeys(wanted)), use_threads=False):
+                size = _choose_block_rows(file.metadata, set(wanted))
+                for batch in file.iter_batches(size, columns=list(dict.fromkeys(wanted)), use_threads=False):
                     yield [_wrap_column(batch.column(name)) for name in wanted]
+                    advance((done := done + len(batch)) / max(file.metadata.num_rows, 1))
+        except MemoryError as error:
+            raise LimitExceeded(f"{path}: its cells do not fit in memory: export it without long texts") from error
         except (pa.ArrowException, OSError) as error:
             raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
 
@@ -125,6 +136,16 @@ def open_parquet(path: Path) -> RawTable:
     except (pa.ArrowException, OSError) as error:
         raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
     return RawTable(names, read)
+
+
+def _choose_block_rows(metadata: Any, wanted: set[str]) -> int:
+    """Return how many rows to decode at a time: fewer if they are wide, judging by the first row group."""
+    if not metadata.num_row_groups:
+        return BLOCK_ROWS
+    group = metadata.row_group(0)
+    columns = map(group.column, range(group.num_columns))
+    size = sum(each.total_uncompressed_size for each in columns if each.path_in_schema in wanted)
+    return BLOCK_ROWS if size <= _BLOCK_BYTES else int(np.clip(group.num_rows * _BLOCK_BYTES // size, 1, BLOCK_ROWS))
 
 
 def _wrap_column(cells: Any) -> RawColumn:

@@ -1,7 +1,7 @@
 """Does an organisation's file fit the agreed `[table]`? What is found here is for its own people, and is never sent."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from fedbucket.tables.parsing import ParsedCells, read_blocks
 from fedbucket.tables.persons import names_person
 from fedbucket.tables.raw import RawColumn, Skipped
 from fedbucket.tables.reading import Block, columns_of
-from fedbucket.tables.sources import declaration_of, locate_columns, read_names
+from fedbucket.tables.sources import RawBlock, declaration_of, locate_columns, read_names
 
 _LISTED, _MOST_STRAYS = 10, 10_000  # distinct texts of a column that are reported, and counted
 
@@ -67,8 +67,12 @@ class Checked(Document):
     skipped_lines: tuple[int, ...] = ()
 
 
-def check(path: str | Path, table: Table) -> Checked:
-    """Return how a file fits the schema; raises TaskError if it is no table."""
+def check(path: str | Path, table: Table, observe: Callable[[RawBlock], None] | None = None) -> Checked:
+    """Return how a file fits the schema; raises TaskError if it is no table.
+
+    Args:
+        observe: as in `read_blocks`.
+    """
     missing, unknown, others = _match_header(path, table)
     if missing:
         return Checked(missing_columns=missing, unknown_columns=unknown)
@@ -79,7 +83,7 @@ def check(path: str | Path, table: Table) -> Checked:
     owners = {name: Counter[str]() for name in persons}
     strays = {name: Counter[str]() for name in table.columns}
     splitter, skipped = Splitter(table), list[Skipped]()
-    for block in read_blocks(path, table, [*table.columns, *persons], skipped):
+    for block in read_blocks(path, table, [*table.columns, *persons], skipped, observe):
         splitter.add(block)
         totals.update(_fates(table, block))
         for name, column in table.columns.items():

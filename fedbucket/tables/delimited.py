@@ -21,7 +21,8 @@ from typing import IO, Any
 
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import FileFormat
-from fedbucket.tables.limits import MAX_ROW, MAX_TEXT
+from fedbucket.tables.limits import MAX_ROW, MAX_TEXT, LimitExceeded
+from fedbucket.tables.progress import Advance
 from fedbucket.tables.raw import RawColumn, RawTable, Skipped
 from fedbucket.tables.reading import WESTERN
 
@@ -39,11 +40,15 @@ _FIX = "`fedbucket check --fix` proposes the [file] section of client.toml"
 
 
 @contextmanager
-def open_bytes(path: Path) -> Iterator[IO[bytes]]:
-    """Open a file, decompressing gzip, bzip2, xz and a zip of one file; raises TaskError if it is damaged."""
+def open_bytes(path: Path, stored: IO[bytes] | None = None) -> Iterator[IO[bytes]]:
+    """Open a file, decompressing gzip, bzip2, xz and a zip of one file; raises TaskError if it is damaged.
+
+    Args:
+        stored: the file, if the caller has opened it to follow the position on disk.
+    """
     try:
         with ExitStack() as stack:
-            file: IO[bytes] = stack.enter_context(path.open("rb"))
+            file: IO[bytes] = stored or stack.enter_context(path.open("rb"))
             head = re.sub(rb"^BZh\d", b"BZh9", file.read(8))
             file.seek(0)
             if head.startswith(b"PK\x03\x04"):
@@ -60,9 +65,9 @@ def open_bytes(path: Path) -> Iterator[IO[bytes]]:
 
 
 @contextmanager
-def open_text(path: Path, encoding: str | None) -> Iterator[IO[str]]:
+def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None) -> Iterator[IO[str]]:
     """Open a text file. Without an encoding or a byte order mark, each byte that is not UTF-8 is Windows-1252."""
-    with open_bytes(path) as file:
+    with open_bytes(path, stored) as file:
         head = file.read(4)
         file.seek(0)
         found = next((name for mark, name in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), encoding)
@@ -106,6 +111,8 @@ def _read_header(path: Path, file: IO[str], declared: FileFormat) -> tuple[list[
     if not line or "\0" in line or re.match(r'\s*(\{\s*("|$)|\[\s*(\{|\[|$))', line):
         found = "an empty file" if not line else "binary data" if "\0" in line else "JSON"
         raise TaskError(f"{path}: expected a table with a header, got {found}: export it as CSV or Parquet")
+    if len(line) == MAX_ROW:
+        raise LimitExceeded(f"{path}: expected lines of at most {MAX_ROW:,} characters, got a longer header")
     while True:
         splits = {each: split_row(line.rstrip("\n"), each, declared.quoting) for each in separator or SEPARATORS}
         if "open" not in splits.values() or len(line) > 2**16 or not (more := file.readline(MAX_ROW)):
@@ -126,12 +133,13 @@ def open_delimited(path: Path, declared: FileFormat) -> RawTable:
         names, separator, _ = _read_header(path, file, declared)
     skipped: list[Skipped] = []
 
-    def read(places: Sequence[int]) -> Iterator[list[RawColumn]]:
+    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
         skipped.clear()
-        with open_text(path, declared.encoding) as file:
+        with path.open("rb") as stored, open_text(path, declared.encoding, stored) as file:
             rows = _RowSplitter(path, declared, separator, len(names), _read_header(path, file, declared)[2], skipped)
             for text in _read_chunks(path, file):
                 yield rows.split(text, places)
+                advance(stored.tell() / max(path.stat().st_size, 1))
             rows.finish()
 
     return RawTable(names, read, separator, skipped)
@@ -143,9 +151,9 @@ def _read_chunks(path: Path, file: IO[str]) -> Iterator[str]:
     while text := file.read(_CHUNK):
         text += (rest := file.readline(MAX_ROW))
         if len(rest) == MAX_ROW:
-            raise TaskError(f"{path}: expected lines of at most {MAX_ROW:,} characters, got a longer one")
+            raise LimitExceeded(f"{path}: expected lines of at most {MAX_ROW:,} characters, got a longer one")
         if (total := total + len(text)) > MAX_TEXT:
-            raise TaskError(f"{path}: expected at most {MAX_TEXT:,} characters: export fewer columns, or Parquet")
+            raise LimitExceeded(f"{path}: expected at most {MAX_TEXT:,} characters: export fewer columns, or Parquet")
         yield text if text.endswith("\n") else text.removesuffix("\x1a") + "\n"
 
 

@@ -58,11 +58,12 @@ class Detection:
         return self.declared.column(name).date_format or self.declared.date_format or agreed
 
 
-def detect(source: Source, table: Table | None = None) -> Detection:
+def detect(source: Source, table: Table | None = None, survey: Survey | None = None) -> Detection:
     """Return how a file seems to be written; raises TaskError if it is malformed.
 
     Args:
         table: the agreed schema. Without one, all columns are examined.
+        survey: of the agreed columns under the given declaration, if the caller has read the file already.
     """
 
     def select(candidate: Source) -> list[str]:
@@ -70,7 +71,9 @@ def detect(source: Source, table: Table | None = None) -> Detection:
         found = locate_columns(names, list(table.columns) if table else names, candidate.declared)
         return [name for name, places in found.items() if len(places) == 1]
 
-    proposed, survey = survey_rows(detect_header(source, list(table.columns) if table else ()), select)
+    proposed = detect_header(source, list(table.columns) if table else ())
+    if survey is None or proposed.declared.model_dump() != source.declared.model_dump():
+        proposed, survey = survey_rows(proposed, select)
     found = Detection(proposed, survey, proposed.declared.model_dump() != source.declared.model_dump())
     if table is None:
         numbers = [name for name in survey.values if survey.holds_numbers(name, 0.5)]

@@ -6,7 +6,8 @@ gradients, whatever the table, and the same learning rate fits all tables.
 """
 
 import math
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,17 +16,18 @@ from zlib import crc32
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.cells import day, number, word
 from fedbucket.tables.holdout import HELD_OUT, held_out_persons, held_out_rows, text_code
-from fedbucket.tables.limits import MAX_VALUES
+from fedbucket.tables.limits import MAX_VALUES, LimitExceeded
 from fedbucket.tables.parsing import ParsedCells, read_blocks
 from fedbucket.tables.raw import RawColumn
 from fedbucket.tables.reading import Block
 from fedbucket.tables.sources import Source, declaration_of, fingerprint
 
 _KEPT = 4  # files that a process keeps encoded: a client has one
+# Lines that are empty or hold a number as `repr` writes it: at most 15 digits, no spare zero, and not below 0.0001.
+_SHORTEST_FORMS = re.compile(r"(?:-?+(?:[1-9][0-9]{0,7}+|0(?!\.0000))(?:\.[0-9]{1,7}+(?<!0)\n|\n)|\n)*")
 
 Floats = NDArray[np.float64]
 
@@ -63,31 +65,24 @@ def read_rows(path: str | Path, table: Table) -> Rows:
 @lru_cache(_KEPT)
 def _read_rows(path: str, changed: object, agreed: bytes, declared: bytes) -> Rows:
     table, source = Table.from_bytes(agreed, "[table]"), Source.of(path, FileFormat.from_bytes(declared, "[file]"))
-    empty = encoded(table, dict.fromkeys(table.read_columns, ()))
-    splitter, inputs, total = Splitter(table), [empty.inputs], 0
-    targets: list[NDArray[Any]] = [empty.targets]
+    splitter, total = Splitter(table), 0
     for block in read_blocks(source, table, table.read_columns):
         total += len(block[table.target]) * width(table)
         if table.version > 1 and total > MAX_VALUES:
-            raise TaskError(f"{path}: expected at most {MAX_VALUES:,} encoded values (rows × inputs): use fewer levels")
-        block = _parse_once(table, block)
-        encoding = _encode(table, block)
-        inputs.append(encoding[0])
-        targets.append(encoding[1])
-        splitter.add(block)
-    return Rows(np.concatenate(inputs), np.concatenate(targets), splitter.held_out())
+            raise LimitExceeded(
+                f"{path}: expected at most {MAX_VALUES:,} encoded values (rows × inputs), and a row has "
+                f"{width(table):,} inputs: use fewer levels"
+            )
+        splitter.add(_parse_once(table, block))
+    return Rows(*_encode(table, splitter.parsed()), splitter.held_out())
 
 
 def _parse_once(table: Table, block: Block) -> Block:
-    """Return a block of version 1 whose numbers and dates are parsed, so that each use does not parse them again."""
+    """Return a block of version 1 whose cells are parsed, so that each use does not parse them again."""
     if table.version > 1:
         return block
-    numbers = {
-        name: values(each, block[name]) for name, each in table.columns.items() if not isinstance(each, Category)
-    }
-    return {**block} | {
-        name: ParsedCells(RawColumn(block[name]), each, np.isnan(each)) for name, each in numbers.items()
-    }
+    parsed = {name: parse_column(column, block[name]) for name, column in table.columns.items()}
+    return {name: ParsedCells(RawColumn(block[name]), each, np.isnan(each)) for name, each in parsed.items()}
 
 
 class Splitter:
@@ -147,14 +142,22 @@ def parse_column(column: Numeric | Category | Date, cells: Sequence[str]) -> NDA
 
 def encoded(table: Table, block: Block) -> Rows:
     """Return some rows of the agreed columns as numbers."""
-    return Rows(*_encode(table, block), held_out(table, block)[has_target(table, block)])
+    known = has_target(table, block)
+    parsed = {name: parse_column(column, block[name])[known] for name, column in table.columns.items()}
+    return Rows(*_encode(table, parsed), held_out(table, block)[known])
 
 
-def _encode(table: Table, block: Block) -> tuple[NDArray[np.float32], NDArray[Any]]:
-    features = [_inputs(column, block[name]) for name, column in table.features.items()]
-    inputs = np.hstack([(each / np.sqrt(len(features))).astype(np.float32) for each in features])
-    targets, known = _targets(table.columns[table.target], block[table.target])[0], has_target(table, block)
-    return inputs[known], targets[known]
+def _encode(table: Table, parsed: Mapping[str, NDArray[Any]]) -> tuple[NDArray[np.float32], NDArray[Any]]:
+    """Return the inputs and targets of parsed rows that have a target. The inputs are allocated once."""
+    target, cells, features = table.columns[table.target], parsed[table.target], table.features
+    inputs, start = np.zeros((len(cells), width(table)), np.float32), 0
+    for name, column in features.items():
+        own = inputs[:, start : (start := start + _width(column))]
+        if isinstance(column, Category):
+            own[np.arange(len(own)), parsed[name]] = 1 / np.sqrt(len(features))
+        else:
+            own[:] = _number_inputs(column, parsed[name]) / np.sqrt(len(features))
+    return inputs, cells.astype(np.int64) if isinstance(target, Category) else _scaled(target, cells).astype(np.float32)
 
 
 def _require_parsed(cells: Sequence[str]) -> ParsedCells:
@@ -185,10 +188,14 @@ def held_out(table: Table, block: Block) -> NDArray[np.bool_]:
     return np.array([crc32("\0".join(row).encode()) % HELD_OUT == 0 for row in rows], np.bool_)
 
 
-def _said(column: Numeric | Category | Date, cells: Sequence[str]) -> list[str]:
+def _said(column: Numeric | Category | Date, cells: Sequence[str]) -> Sequence[str]:
     """Return what each cell says, in one way of writing; nothing for a cell without a number or date."""
     if isinstance(column, Category):
         return list(map({cell: word(cell) for cell in set(cells)}.__getitem__, cells))
+    texts = cells.raw.texts() if isinstance(cells, ParsedCells) else cells
+    lines = "\n".join(texts) + "\n"
+    if isinstance(column, Numeric) and lines.count("\n") == len(texts) and _SHORTEST_FORMS.fullmatch(lines):
+        return texts
     bits, indices = np.unique(values(column, cells).view(np.int64), return_inverse=True)  # as bits, −0 is not 0
     texts = ["" if math.isnan(value) else repr(value).removesuffix(".0") for value in bits.view(np.float64).tolist()]
     return list(map(texts.__getitem__, indices.tolist()))
@@ -228,29 +235,15 @@ def places(column: Category, cells: Sequence[str]) -> NDArray[np.int64]:
     return np.array([found[text] for text in said], np.int64)
 
 
-def _targets(column: Numeric | Category | Date, cells: Sequence[str]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-    """Return the targets of some rows, and which of them are known."""
-    if isinstance(column, Category):
-        classes = places(column, cells)
-        return classes, classes < len(column.levels)
-    targets = _scaled(column, values(column, cells)).astype(np.float32)
-    return targets, np.isfinite(targets)
-
-
 def _width(column: Numeric | Category | Date) -> int:
     return len(column.levels) + 1 if isinstance(column, Category) else 1 + (column.missing == "column")
 
 
-def _inputs(column: Numeric | Category | Date, cells: Sequence[str]) -> Floats:
+def _number_inputs(column: Numeric | Date, found: Floats) -> Floats:
     """Return the inputs that a column gives, shape (n, width of the column); no row of them is longer than 1."""
-    if isinstance(column, Category):
-        one_hot = np.zeros((len(cells), _width(column)))
-        one_hot[np.arange(len(cells)), places(column, cells)] = 1
-        return one_hot
-    found = values(column, cells)
     missing = np.isnan(found)
     if isinstance(column, Numeric) and isinstance(column.missing, float):
-        found[missing] = column.missing
+        found = np.where(missing, column.missing, found)
     scaled = np.nan_to_num(_scaled(column, found), nan=0.0)
     return np.column_stack([scaled, missing] if column.missing == "column" else [scaled])
 

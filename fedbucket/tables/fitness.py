@@ -3,6 +3,7 @@
 The verdict depends on single cells, so it is for the site's own people. A deployed client never computes it.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,8 +13,10 @@ from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric, Tab
 from fedbucket.exchange.visible import visible
 from fedbucket.tables.checking import Checked, check
 from fedbucket.tables.declaring import column_heading, toml_value
-from fedbucket.tables.detection import detect
+from fedbucket.tables.detection import Detection, detect
+from fedbucket.tables.limits import LimitExceeded
 from fedbucket.tables.sources import Source, declaration_of
+from fedbucket.tables.survey import Survey
 
 _FREQUENT = 20  # rows, from which an unknown category is not just a rare one
 
@@ -41,8 +44,7 @@ def assess(source: str | Path, table: Table) -> Fitness:
     if table.version == 1:
         unused = ["[file] in client.toml has no effect: it needs `version = 2` in [table]"]
         return Fitness(check(source, table), notes=unused if given.model_fields_set else [])
-    found = detect(Source.of(source, given), table)
-    checked = check(found.source if found.is_needed else source, table)
+    found, checked = _detect_and_check(Source.of(source, given), table)
     problems = [
         f"{name!r} {reason}: declare `{setting} = {toml_value(guess)}`, or the other reading, in {column_heading(name)}"
         for name, (reason, setting, guess) in found.ambiguous.items()
@@ -66,6 +68,21 @@ def assess(source: str | Path, table: Table) -> Fitness:
     ]
     is_new = found.declared.model_dump() != given.model_dump()
     return Fitness(checked, problems, notes, found.declared if is_new else None)
+
+
+def _detect_and_check(source: Source, table: Table) -> tuple[Detection, Checked]:
+    """Return the detected format and the counts under it. A file that is written as declared is read only once."""
+    survey, checked = Survey({name: Counter() for name in table.columns}), None
+    try:
+        checked = check(source, table, survey.add_block)
+    except LimitExceeded:
+        raise
+    except TaskError:
+        pass  # another declaration may read it; otherwise the error recurs below
+    found = detect(source, table, survey if checked and not checked.missing_columns else None)
+    if checked is None or found.is_needed:
+        checked = check(found.source if found.is_needed else source, table)
+    return found, checked
 
 
 def refuse_unfit(source: str | Path, table: Table) -> None:

@@ -73,12 +73,15 @@ def _duplicate_index(columns: Sequence[NDArray[Any]], hashes: Words) -> Words:
 
 def _bits(column: NDArray[Any]) -> Words:
     """Return the bits of each value as a float64, with one representation of zero and one of a missing value."""
-    return np.where(np.isnan(column), np.inf, column.astype(np.float64) + 0.0).view(np.uint64)
+    bits: Words = np.fmin(np.add(column, 0.0, dtype=np.float64), np.inf).view(np.uint64)
+    return bits
 
 
 def _mix(words: Words) -> Words:
     """Return the SplitMix64 output for each word (Steele, Lea and Flood 2014)."""
     words = words + _GOLDEN
-    words = (words ^ (words >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    words = (words ^ (words >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    return words ^ (words >> np.uint64(31))
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
+        words ^= words >> np.uint64(shift)
+        words *= np.uint64(factor)
+    words ^= words >> np.uint64(31)
+    return words

@@ -11,7 +11,7 @@ from typing import Any
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import FileFormat
 from fedbucket.tables.delimited import SEPARATORS, open_text, split_row
-from fedbucket.tables.limits import MAX_ROW
+from fedbucket.tables.limits import MAX_ROW, LimitExceeded
 from fedbucket.tables.normalising import name_key, parse_number
 from fedbucket.tables.raw import typed_text
 from fedbucket.tables.sources import Source, detect_kind, list_shards
@@ -98,6 +98,8 @@ def survey_rows(source: Source, select: Callable[[Source], Sequence[str]]) -> tu
     """
     try:
         return source, take_survey(source, select(source))
+    except LimitExceeded:
+        raise
     except TaskError:
         for other in _list_alternatives(source):
             with suppress(TaskError):

@@ -4,7 +4,7 @@ In version 2, a cell's value depends on the cell, the header, the agreed schema 
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
@@ -12,9 +12,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric, Table
-from fedbucket.tables.limits import MAX_VALUES
+from fedbucket.tables.limits import MAX_VALUES, LimitExceeded
 from fedbucket.tables.normalising import is_missing, level_key, parse_day, parse_number, tidy_text
 from fedbucket.tables.raw import RawColumn, Skipped, thousands_mark
 from fedbucket.tables.reading import Block, blocks, blocks_to_score
@@ -53,22 +52,37 @@ class ParsedCells(Sequence[str]):
 
 
 def read_blocks(
-    source: str | Path, table: Table, wanted: Sequence[str], skipped: list[Skipped] | None = None
+    source: str | Path,
+    table: Table,
+    wanted: Sequence[str],
+    skipped: list[Skipped] | None = None,
+    observe: Callable[[RawBlock], None] | None = None,
 ) -> Iterator[Block]:
     """Yield the wanted columns of a table, some rows at a time; raises TaskError if the file is malformed.
 
     Args:
         source: a file or, in version 2, a folder of shards. A `Source` carries the site's declaration.
         skipped: as in `read_raw`.
+        observe: receives each block of version 2 before it is parsed.
     """
     if table.version == 1:
         yield from blocks(Path(source), wanted)
         return
     total = 0
     for raw in read_raw(source, wanted, skipped):
-        if (total := total + sum(map(len, raw.columns.values()))) > MAX_VALUES:
-            raise TaskError(f"{source}: expected at most {MAX_VALUES:,} values (rows × columns): use fewer of either")
+        if total <= MAX_VALUES // 8 < (total := total + sum(map(len, raw.columns.values()))):
+            _refuse_too_many_values(source, wanted)  # now, before the caller has stored gigabytes of them
+        if observe is not None:
+            observe(raw)
         yield parse_raw(table.columns, raw, declaration_of(source))
+
+
+def _refuse_too_many_values(source: str | Path, wanted: Sequence[str]) -> None:
+    """Count the rows in a pass that keeps nothing; raises LimitExceeded as soon as they are too many."""
+    rows = 0
+    for raw in read_raw(source, wanted[:1]):
+        if (rows := rows + len(raw.columns[wanted[0]])) * len(set(wanted)) > MAX_VALUES:
+            raise LimitExceeded(f"{source}: expected at most {MAX_VALUES:,} values (rows × columns): export fewer")
 
 
 def read_blocks_to_score(source: str | Path, table: Table, kept: Sequence[str]) -> Iterator[tuple[Block, Block]]:

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import FileFormat
 from fedbucket.tables.limits import MAX_CELL
+from fedbucket.tables.progress import Advance
 
 Indices = NDArray[np.intp]
 BLOCK_ROWS = 50_000
@@ -64,13 +65,13 @@ class RawTable:
 
     Attributes:
         names: the header.
-        read: yields blocks of the columns at the given positions.
+        read: yields blocks of the columns at the given positions, and reports the share of the file it has read.
         separator: of a text file.
         skipped: the malformed lines that `read` has left out.
     """
 
     names: list[str]
-    read: Callable[[Sequence[int]], Iterator[list[RawColumn]]]
+    read: Callable[[Sequence[int], Advance], Iterator[list[RawColumn]]]
     separator: str = ""
     skipped: list[Skipped] = field(default_factory=list)
 

@@ -6,6 +6,7 @@ must not change how others are read. So the header alone decides on the separato
 
 import codecs
 import csv
+import os
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -16,17 +17,20 @@ from typing import NamedTuple, TextIO
 
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.visible import visible
+from fedbucket.tables.progress import track_reading
 
 Cells = Iterable[str]
 Block = Mapping[str, Sequence[str]]
 """Some rows: by column, the text of their cells."""
 
 _ROWS = 50_000  # of a block: much memory for each row is needed for a moment only
+_CACHED_ROWS = 1024  # of a block to train on: its cells stay in the CPU cache while each column is parsed
 _SEPARATORS = ",;\t|"
 _MARKS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
 _OTHERS = {b"PK\x03\x04": "an Excel file or a zip", b"\xd0\xcf\x11\xe0": "an old Excel file", b"\x1f\x8b": "compressed"}
 _NUMBER = re.compile(r"\s*[-+]?[\d.,]*\d[\d.,]*(?:[eE][-+]?\d+)?\s*")
 _DECIMAL_COMMA = re.compile(r"\s*[-+]?(\d+|\d{1,3}(\.\d{3})+),\d+\s*")
+_REPORTED_LINES = 10_000
 _SHOWN = 5  # columns in an error
 
 
@@ -65,7 +69,7 @@ def blocks(path: Path, wanted: Sequence[str] | None = None) -> Iterator[Block]:
     Raises:
         TaskError: the file is no table, lacks a column, or has a row with more or fewer cells than names.
     """
-    return (block for block, _ in _blocks(path, _open(path, wanted), wanted))
+    return (block for block, _ in _blocks(path, _open(path, wanted), _CACHED_ROWS, wanted))
 
 
 def blocks_to_score(path: Path, wanted: Sequence[str], kept: Sequence[str] = ()) -> Iterator[tuple[Block, Block]]:
@@ -77,18 +81,18 @@ def blocks_to_score(path: Path, wanted: Sequence[str], kept: Sequence[str] = ())
     Raises:
         TaskError: as in `blocks`.
     """
-    return _blocks(path, _open(path, list(dict.fromkeys([*wanted, *kept])), every_row=True), wanted, kept)
+    return _blocks(path, _open(path, list(dict.fromkeys([*wanted, *kept])), every_row=True), _ROWS, wanted, kept)
 
 
 def _blocks(
-    path: Path, table: _Opened, wanted: Sequence[str] | None, kept: Sequence[str] = ()
+    path: Path, table: _Opened, size: int, wanted: Sequence[str] | None, kept: Sequence[str] = ()
 ) -> Iterator[tuple[Block, Block]]:
     names, rows, has_decimal_commas = table
     places = {name: place for place, name in enumerate(names)}
     wanted = names if wanted is None else wanted
     if missing := [name for name in dict.fromkeys([*wanted, *kept]) if name not in places]:
         raise TaskError(f"{path}: {describe_missing(missing, names)}")
-    while block := list(islice(rows, _ROWS)):
+    while block := list(islice(rows, size)):
         columns = list(zip(*block, strict=True))
         read = {name: columns[places[name]] for name in wanted}
         if has_decimal_commas:
@@ -146,7 +150,7 @@ def _open_text(path: Path, encoding: str, every_row: bool) -> _Opened:
         raise TaskError(f"{path}: expected every name once in the first line, got {visible(repr(twice[0]))} twice")
     if len(names) == 1:
         separator = "\t"  # so that a comma stays in its cell
-    rows = _records(path, encoding, separator, every_row)
+    rows = _records(path, encoding, separator, every_row, path.stat().st_size)
     next(rows)
     if every_row:
         rows = _with_empty_rows(rows, len(names))
@@ -179,16 +183,23 @@ def _header(path: Path, encoding: str, separator: str) -> list[str]:
     return []
 
 
-def _records(path: Path, encoding: str, separator: str, every_row: bool = False) -> Iterator[tuple[int, list[str]]]:
+def _records(
+    path: Path, encoding: str, separator: str, every_row: bool = False, size: int = 0
+) -> Iterator[tuple[int, list[str]]]:
     """Yield each row with the number of its line: those that are not empty, and with `every_row` all after the first.
 
     A row is one line. A cell that went on in the next one could take any number of other rows into it.
+
+    Args:
+        size: of the file, to report progress; 0 reports none.
     """
-    with path.open(encoding=encoding, errors=WESTERN, newline="") as file:
+    with path.open(encoding=encoding, errors=WESTERN, newline="") as file, track_reading(path, size) as advance:
         rows, line = csv.reader(_without_nul(file), delimiter=separator, strict=True), 0
         takes_empty = False
         while True:
             line += 1
+            if size and line % _REPORTED_LINES == 0:
+                advance(os.lseek(file.fileno(), 0, os.SEEK_CUR) / size)
             try:
                 cells = next(rows, None)
             except (csv.Error, UnicodeError) as error:
@@ -218,6 +229,8 @@ def _without_nul(file: TextIO) -> Iterator[str]:
 
 def _row(path: Path, line: int, cells: list[str], width: int) -> list[str]:
     """Return the cells of a row, without empty ones beyond the last name; raises TaskError for too few or too many."""
+    if len(cells) == width:
+        return cells
     if len(cells) < width or any(cells[width:]):
         raise TaskError(
             f"{path}, line {line}: expected {width} cells, as many as names in the first line, got {len(cells)}"

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Self
 from urllib.parse import unquote
@@ -10,8 +11,9 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import FileFormat
 from fedbucket.tables import workbooks
 from fedbucket.tables.delimited import open_delimited
-from fedbucket.tables.limits import MAX_COLUMNS
+from fedbucket.tables.limits import MAX_COLUMNS, LimitExceeded
 from fedbucket.tables.normalising import name_key, tidy_text
+from fedbucket.tables.progress import Advance, track_reading
 from fedbucket.tables.raw import RawColumn, RawTable, Skipped, require_library
 from fedbucket.tables.reading import describe_missing, unnamed
 
@@ -97,7 +99,7 @@ def open_file(path: Path, declared: FileFormat) -> RawTable:
         openers = {"workbook": workbooks.open_workbook, "statistical": workbooks.open_statistical}
         table = openers.get(kind, open_delimited)(path, declared)
     if len(table.names) > MAX_COLUMNS:
-        raise TaskError(f"{path}: expected at most {MAX_COLUMNS:,} columns, got {len(table.names):,}: export fewer")
+        raise LimitExceeded(f"{path}: expected at most {MAX_COLUMNS:,} columns, got {len(table.names):,}: export fewer")
     return replace(table, names=[tidy_text(name) or unnamed(place) for place, name in enumerate(table.names, start=1)])
 
 
@@ -137,24 +139,44 @@ def read_raw(source: str | Path, wanted: Sequence[str], skipped: list[Skipped] |
     Raises:
         TaskError: a file is malformed, lacks a wanted column, or has it twice.
     """
-    path, declared = Path(source), declaration_of(source)
-    for shard in list_shards(path):
-        table = open_file(shard, declared)
-        partitions = {name: value for name, value in _partitions(path, shard).items() if name not in table.names}
-        places = _require_columns(shard, [*table.names, *partitions], wanted, declared)
-        stored = {name: place for name, place in places.items() if place < len(table.names)}
-        constants = {
-            name: list(partitions.values())[place - len(table.names)]
-            for name, place in places.items()
-            if name not in stored
-        }
-        for block in table.read(list(stored.values()) or [0]):
-            if rows := len(block[0]):
-                columns = dict(zip(stored, block, strict=False))
-                columns |= {name: RawColumn([value] * rows) for name, value in constants.items()}
-                yield RawBlock(columns, table.separator)
-        if skipped is not None:
-            skipped += table.skipped
+    path = Path(source)
+    sizes = {shard: shard.stat().st_size if shard.is_file() else 0 for shard in list_shards(path)}
+    total, done = sum(sizes.values()), 0
+    with track_reading(path, total) as advance:
+        for shard, size in sizes.items():
+            advance_shard = partial(_advance_part, advance, done, size, total)
+            yield from _read_shard(path, shard, wanted, declaration_of(source), skipped, advance_shard)
+            done += size
+
+
+def _advance_part(advance: Advance, start: int, size: int, total: int, share: float) -> None:
+    advance((start + share * size) / max(total, 1))
+
+
+def _read_shard(
+    path: Path,
+    shard: Path,
+    wanted: Sequence[str],
+    declared: FileFormat,
+    skipped: list[Skipped] | None,
+    advance: Advance,
+) -> Iterator[RawBlock]:
+    table = open_file(shard, declared)
+    partitions = {name: value for name, value in _partitions(path, shard).items() if name not in table.names}
+    places = _require_columns(shard, [*table.names, *partitions], wanted, declared)
+    stored = {name: place for name, place in places.items() if place < len(table.names)}
+    constants = {
+        name: list(partitions.values())[place - len(table.names)]
+        for name, place in places.items()
+        if name not in stored
+    }
+    for block in table.read(list(stored.values()) or [0], advance):
+        if rows := len(block[0]):
+            columns = dict(zip(stored, block, strict=False))
+            columns |= {name: RawColumn([value] * rows) for name, value in constants.items()}
+            yield RawBlock(columns, table.separator)
+    if skipped is not None:
+        skipped += table.skipped
 
 
 def _require_columns(path: Path, names: list[str], wanted: Sequence[str], declared: FileFormat) -> dict[str, int]:

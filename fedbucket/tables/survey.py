@@ -9,7 +9,7 @@ import numpy as np
 
 from fedbucket.tables.normalising import is_missing, parse_number
 from fedbucket.tables.raw import RawColumn, Skipped
-from fedbucket.tables.sources import Source, read_raw
+from fedbucket.tables.sources import RawBlock, Source, read_raw
 
 _COUNTED = 1500  # distinct values, beyond which a column is sampled
 _SAMPLE = 100  # rows of each further block
@@ -30,6 +30,12 @@ class Survey:
     sampled: set[str] = field(default_factory=set)
     skipped: list[Skipped] = field(default_factory=list)
     _present: dict[str, Counter[str]] = field(default_factory=dict)
+
+    def add_block(self, block: RawBlock) -> None:
+        """Count the next rows of the surveyed columns."""
+        for name in self.values:
+            self.add(name, cells := block.columns[name])
+        self.rows, self.separator = self.rows + len(cells), block.separator
 
     def add(self, name: str, cells: RawColumn) -> None:
         """Count the next cells of a column."""
@@ -63,7 +69,5 @@ def take_survey(source: Source, names: Sequence[str]) -> Survey:
     """Read a table once and count the values of some columns; raises TaskError if it is malformed."""
     survey = Survey({name: Counter() for name in names})
     for block in read_raw(source, names, survey.skipped) if names else ():
-        for name, cells in block.columns.items():
-            survey.add(name, cells)
-        survey.rows, survey.separator = survey.rows + len(cells), block.separator
+        survey.add_block(block)
     return survey

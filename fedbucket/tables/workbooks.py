@@ -3,13 +3,13 @@
 import zipfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import FileFormat
-from fedbucket.tables.limits import MAX_WORKBOOK
+from fedbucket.tables.limits import MAX_WORKBOOK, LimitExceeded
+from fedbucket.tables.progress import Advance
 from fedbucket.tables.raw import BLOCK_ROWS, RawColumn, RawTable, require_library, typed_text
 
 STATISTICAL = {".sav": "sav", ".zsav": "sav", ".dta": "dta", ".sas7bdat": "sas7bdat", ".xpt": "xport"}
@@ -31,7 +31,7 @@ def _open_book(path: Path) -> Iterator[Any]:
     if zipfile.is_zipfile(path):
         with zipfile.ZipFile(path) as archive:
             if sum(member.file_size for member in archive.infolist()) > MAX_WORKBOOK:
-                raise TaskError(f"{path}: expected at most {MAX_WORKBOOK:,} bytes unpacked: export the sheet as CSV")
+                raise LimitExceeded(f"{path}: expected at most {MAX_WORKBOOK:,} bytes unpacked: export it as CSV")
     try:
         with path.open("rb") as file, python_calamine.CalamineWorkbook.from_filelike(file) as book:
             yield book
@@ -60,9 +60,10 @@ def open_workbook(path: Path, declared: FileFormat) -> RawTable:
     if header is None:
         raise TaskError(f"{path}: expected a table, got an empty sheet: declare `sheet` in [file] of client.toml")
 
-    def read(places: Sequence[int]) -> Iterator[list[RawColumn]]:
-        below = islice(rows, header + 1, None)
-        while block := list(islice(below, BLOCK_ROWS)):
+    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        for start in range(header + 1, len(rows), BLOCK_ROWS):
+            advance(start / len(rows))
+            block = rows[start : start + BLOCK_ROWS]
             yield [RawColumn([typed_text(row[place]) for row in block]) for place in places]
 
     return RawTable(list(map(typed_text, rows[header])), read)
@@ -80,11 +81,12 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
         except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, UnicodeError, OverflowError) as error:
             raise TaskError(f"{path}: expected an intact {path.suffix} file: {error}") from error
 
-    def read(places: Sequence[int]) -> Iterator[list[RawColumn]]:
+    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
         wanted = [names[place] for place in places]
         values, metadata = load(usecols=list(dict.fromkeys(wanted)))
         labels = metadata.variable_value_labels if declared.value_labels else {}
         for start in range(0, len(values[wanted[0]]), BLOCK_ROWS):
+            advance(start / len(values[wanted[0]]))
             yield [_label_cells(values[name][start : start + BLOCK_ROWS], labels.get(name, {})) for name in wanted]
 
     names = list(load(metadataonly=True)[1].column_names)
