@@ -1,7 +1,8 @@
-"""The cost of reading a table, beside pandas and scikit-learn: `python -m benchmarks.tables.reading --rows 1000000`.
+"""The cost of a large table, beside pandas and scikit-learn: `python -m benchmarks.tables.reading`.
 
-The table has 24 numbers, 4 categories, a date and a class. Each step runs in a new process and is timed after its
-imports, in CPU seconds of that process and the children it waited for. Memory is the process's peak, with imports.
+The table has 24 numbers, 4 categories, a date and a class. It is measured at `--rows` and at a tenth of that. Each step
+runs in a new process with one thread and is timed after its imports, in CPU seconds of that process and the children it
+waited for. Memory is the largest peak among them, with imports.
 """
 
 import json
@@ -16,27 +17,33 @@ from tempfile import TemporaryDirectory
 
 import click
 import numpy as np
-import pandas as pd
 
 _PEERS = {"new": "read_csv", "check": "read_csv", "client": "read_csv", "study": "scikit-learn"}
 
 
 def write_table(path: Path, rows: int) -> None:
     """Write the table, in which one value in fifty of every fourth number is missing."""
+    import pyarrow as pa
+    from pyarrow import csv
+
     random = np.random.default_rng(0)
     numbers = random.normal(50, 10, (rows, 24)).round(2)
     outcome = numbers[:, :4].sum(axis=1) + random.normal(0, 20, rows) > 200
     numbers[:, ::4][random.random((rows, 6)) < 0.02] = np.nan
-    frame = pd.DataFrame(numbers).add_prefix("x")
-    for column in range(4):
-        frame[f"c{column}"] = random.choice(["north", "south", "east", "west", "centre"], rows)
-    frame["seen"] = np.datetime64("2020-01-01") + random.integers(1500, size=rows)
-    frame.assign(target=np.where(outcome, "yes", "no")).to_csv(path, index=False)
+    columns = {f"x{place}": pa.array(column, from_pandas=True) for place, column in enumerate(numbers.T)}
+    columns |= {f"c{place}": random.choice(["north", "south", "east", "west", "centre"], rows) for place in range(4)}
+    columns["seen"] = np.datetime64("2020-01-01") + random.integers(1500, size=rows)
+    columns["target"] = np.where(outcome, "yes", "no")
+    csv.write_csv(pa.table(columns), path, csv.WriteOptions(quoting_style="none"))
 
 
-def prepare_step(step: str) -> Callable[[], object]:
+def prepare_step(step: str, rows: int) -> Callable[[], object]:
     """Import what a step needs, and return the step."""
+    if step == "write":  # in its own process too: on Linux, a child inherits its parent's peak memory
+        return lambda: write_table(Path("site.csv"), rows)
     if step == "read_csv":
+        import pandas as pd
+
         return lambda: pd.read_csv("site.csv")
     if step == "scikit-learn":
         return _prepare_pipeline()
@@ -66,6 +73,7 @@ def _run_command(command: click.Command, words: list[str]) -> None:
 
 
 def _prepare_pipeline() -> Callable[[], object]:
+    import pandas as pd
     from sklearn.compose import make_column_transformer
     from sklearn.impute import SimpleImputer
     from sklearn.linear_model import LogisticRegression
@@ -83,31 +91,41 @@ def _prepare_pipeline() -> Callable[[], object]:
     return fit
 
 
-@click.command()
-@click.option("--rows", default=1_000_000, show_default=True)
-@click.option("--study/--no-study", default=True, help="Also run a whole study, and the scikit-learn pipeline.")
-@click.option("--step", hidden=True)
-def main(rows: int, study: bool, step: str | None) -> None:
-    """Print the CPU time and peak memory of each step, and its time relative to its peer."""
-    if step:
-        work, before = prepare_step(step), sum(os.times()[:4])
-        with redirect_stdout(sys.stderr):
-            work()
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (1e6 if sys.platform == "darwin" else 1e3)
-        click.echo(json.dumps([sum(os.times()[:4]) - before, peak]))
-        return
-    seconds: dict[str, float] = {}
+def measure_steps(rows: int, steps: list[str]) -> dict[str, tuple[float, float]]:
+    """Return the CPU seconds and the peak megabytes of each step on a new table."""
+    measured = {}
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), "OMP_NUM_THREADS": "1"}
     with TemporaryDirectory() as folder:
-        write_table(Path(folder, "site.csv"), rows)
-        for name in ("read_csv", "new", "check", "client", *(("scikit-learn", "study") if study else ())):
-            words = [sys.executable, "-m", "benchmarks.tables.reading", "--step", name]
+        for name in ("write", *steps):
+            words = [sys.executable, "-m", "benchmarks.tables.reading", "--step", name, "--rows", str(rows)]
             done = subprocess.run(words, cwd=folder, env=environment, capture_output=True, text=True, check=False)
             if done.returncode:
                 raise click.ClickException(f"{name} failed:\n{done.stderr}")
-            seconds[name], peak = json.loads(done.stdout)
-            ratio = f"{seconds[name] / seconds[_PEERS[name]]:.1f} × {_PEERS[name]}" if name in _PEERS else ""
-            click.echo(f"{name:<13}{seconds[name]:7.2f} CPU s{peak:7.0f} MB  {ratio}")
+            measured[name] = tuple(json.loads(done.stdout))
+    return measured
+
+
+@click.command()
+@click.option("--rows", type=click.IntRange(1000), default=1_000_000, show_default=True)
+@click.option("--study/--no-study", default=True, help="Also run a whole study, and the scikit-learn pipeline.")
+@click.option("--step", hidden=True)
+def main(rows: int, study: bool, step: str | None) -> None:
+    """Print each step's CPU time, its growth with ten times the rows, its peak memory, and its ratio to its peer."""
+    if step:
+        work, before = prepare_step(step, rows), sum(os.times()[:4])
+        with redirect_stdout(sys.stderr):
+            work()
+        peak = max(resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+        click.echo(json.dumps([sum(os.times()[:4]) - before, peak / (1e6 if sys.platform == "darwin" else 1e6 / 1024)]))
+        return
+    steps = ["read_csv", "new", "check", "client", *(("scikit-learn", "study") if study else ())]
+    small, large = measure_steps(rows // 10, steps), measure_steps(rows, steps)
+    click.echo(f"{'CPU seconds':<13}{rows // 10:>11,}{rows:>11,}{'growth':>9}{'peak':>10}")
+    for name in steps:
+        (at_tenth, _), (seconds, megabytes) = small[name], large[name]
+        ratio = f"{seconds / large[_PEERS[name]][0]:.1f} × {_PEERS[name]}" if name in _PEERS else ""
+        growth = seconds / max(at_tenth, 0.01)  # the clock's resolution
+        click.echo(f"{name:<13}{at_tenth:11.2f}{seconds:11.2f}{growth:7.1f} ×{megabytes:7.0f} MB  {ratio}")
 
 
 if __name__ == "__main__":
