@@ -21,6 +21,7 @@ from fedbucket.models.table_model import TableModel
 from fedbucket.runs.table_models import find_table_model
 from fedbucket.tables.declaring import column_heading, format_declaration, toml_value
 from fedbucket.tables.detection import detect
+from fedbucket.tables.progress import show_reading
 from fedbucket.tables.sources import Source
 
 _OVERRIDE = "--allow-out-of-range"
@@ -55,7 +56,7 @@ def command(
     for each class. Unknown categories and values outside the model's range are counted on standard error. A table of 20
     rows or more is refused if most of a column is outside that range, which usually means another unit.
     """
-    with plain_errors(after="no predictions were written"), TemporaryDirectory() as scratch:
+    with plain_errors(after="no predictions were written"), show_reading(sys.stderr), TemporaryDirectory() as scratch:
         try:
             _refuse_overwriting(out, [Path(table), Path(model), *filter(None, [settings, client])])
             found = find_table_model(model, federation, settings)

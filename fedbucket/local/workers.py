@@ -1,6 +1,7 @@
 """A worker of a local run: it runs the clients' handlers and the learner's methods, and reports their outcome."""
 
 import os
+import sys
 import time
 from functools import partial
 from typing import Any
@@ -28,6 +29,7 @@ from fedbucket.local.learner_choice import open_learner
 from fedbucket.local.notifying import NotifyingStore
 from fedbucket.local.progress import log_beside_the_line
 from fedbucket.runs.folder import FederationFolder, RunFolder
+from fedbucket.tables.progress import show_reading
 
 _SAVE_EVERY = 60  # seconds of training that an interrupted run may have to do again
 _PERMANENT = (ConsentRefused, PrivacyError, SettingsError, TaskError)  # trying again would give the same answer
@@ -104,4 +106,5 @@ def attempt(method: str, *arguments: Any) -> Outcome:
     """Call `method` of this process's worker."""
     if _worker is None:
         raise RuntimeError("begin() has not run in this process")
-    return _worker.attempt(method, *arguments)
+    with show_reading(sys.stderr):
+        return _worker.attempt(method, *arguments)
