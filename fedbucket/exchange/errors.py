@@ -8,6 +8,7 @@
     ├── UpdateRejected          an update that cannot be averaged; carries a code from `RejectionCode`
     ├── ConsentRefused          a federation that is outside what the client agreed to
     ├── TaskError               the organisation's own model or data code failed
+    │   ├── LimitExceeded       a table is beyond a size limit
     │   └── UnsupportedModel    a model for which the agreed privacy cannot be kept
     ├── TrainingPaused          training was saved before its time ran out; the next invocation goes on with it
     ├── RoundClosed             a round closed while a client trained for it; nothing is charged, nothing kept
@@ -83,6 +84,10 @@ class ConsentRefused(FedbucketError):
 
 class TaskError(FedbucketError):
     """The organisation's own model or data code failed."""
+
+
+class LimitExceeded(TaskError):
+    """A table is beyond a size limit. No other declaration of its format would help, so none is tried."""
 
 
 class UnsupportedModel(TaskError):

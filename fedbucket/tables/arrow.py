@@ -10,8 +10,8 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute, csv
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.tables.limits import MAX_CELL, LimitExceeded
+from fedbucket.exchange.errors import LimitExceeded, TaskError
+from fedbucket.tables.limits import MAX_CELL
 from fedbucket.tables.progress import Advance
 from fedbucket.tables.raw import BLOCK_ROWS, Indices, RawColumn, RawTable, typed_text
 

@@ -19,9 +19,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import IO, Any
 
-from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.errors import LimitExceeded, TaskError
 from fedbucket.exchange.settings import FileFormat
-from fedbucket.tables.limits import MAX_ROW, MAX_TEXT, LimitExceeded
+from fedbucket.tables.limits import MAX_ROW, MAX_TEXT
 from fedbucket.tables.progress import Advance
 from fedbucket.tables.raw import RawColumn, RawTable, Skipped
 from fedbucket.tables.reading import WESTERN

@@ -16,10 +16,11 @@ from zlib import crc32
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.exchange.errors import LimitExceeded
 from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.cells import day, number, word
 from fedbucket.tables.holdout import HELD_OUT, held_out_persons, held_out_rows, text_code
-from fedbucket.tables.limits import MAX_VALUES, LimitExceeded
+from fedbucket.tables.limits import MAX_VALUES
 from fedbucket.tables.parsing import ParsedCells, read_blocks
 from fedbucket.tables.raw import RawColumn
 from fedbucket.tables.reading import Block

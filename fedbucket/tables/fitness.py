@@ -8,13 +8,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.errors import LimitExceeded, TaskError
 from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.exchange.visible import visible
 from fedbucket.tables.checking import Checked, check
 from fedbucket.tables.declaring import column_heading, toml_value
 from fedbucket.tables.detection import Detection, detect
-from fedbucket.tables.limits import LimitExceeded
 from fedbucket.tables.sources import Source, declaration_of
 from fedbucket.tables.survey import Survey
 

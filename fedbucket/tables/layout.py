@@ -8,10 +8,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.errors import LimitExceeded, TaskError
 from fedbucket.exchange.settings import FileFormat
 from fedbucket.tables.delimited import SEPARATORS, open_text, split_row
-from fedbucket.tables.limits import MAX_ROW, LimitExceeded
+from fedbucket.tables.limits import MAX_ROW
 from fedbucket.tables.normalising import name_key, parse_number
 from fedbucket.tables.raw import typed_text
 from fedbucket.tables.sources import Source, detect_kind, list_shards

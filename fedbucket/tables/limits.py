@@ -1,14 +1,8 @@
 """Size limits of `[table] version = 2`."""
 
-from fedbucket.exchange.errors import TaskError
-
 MAX_COLUMNS = 20_000  # of a file, used or not
 MAX_CELL = 1_000  # characters; a longer cell counts as missing
 MAX_ROW = 2**25  # characters of a row of text
 MAX_TEXT = 2**33  # characters of a text file, after decompression
 MAX_WORKBOOK = 2**30  # bytes of a workbook, after decompression: a sheet is held in memory
 MAX_VALUES = 250_000_000  # rows × used columns; each takes up to 8 bytes
-
-
-class LimitExceeded(TaskError):
-    """A table is beyond a size limit. No other declaration of its format would help, so none is tried."""

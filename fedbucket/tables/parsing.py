@@ -12,8 +12,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.exchange.errors import LimitExceeded
 from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric, Table
-from fedbucket.tables.limits import MAX_VALUES, LimitExceeded
+from fedbucket.tables.limits import MAX_VALUES
 from fedbucket.tables.normalising import is_missing, level_key, parse_day, parse_number, tidy_text
 from fedbucket.tables.raw import RawColumn, Skipped, thousands_mark
 from fedbucket.tables.reading import Block, blocks, blocks_to_score

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import NamedTuple, Self
 from urllib.parse import unquote
 
-from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.errors import LimitExceeded, TaskError
 from fedbucket.exchange.settings import FileFormat
 from fedbucket.tables import workbooks
 from fedbucket.tables.delimited import open_delimited
-from fedbucket.tables.limits import MAX_COLUMNS, LimitExceeded
+from fedbucket.tables.limits import MAX_COLUMNS
 from fedbucket.tables.normalising import name_key, tidy_text
 from fedbucket.tables.progress import Advance, track_reading
 from fedbucket.tables.raw import RawColumn, RawTable, Skipped, require_library

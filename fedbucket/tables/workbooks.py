@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.errors import LimitExceeded, TaskError
 from fedbucket.exchange.settings import FileFormat
-from fedbucket.tables.limits import MAX_WORKBOOK, LimitExceeded
+from fedbucket.tables.limits import MAX_WORKBOOK
 from fedbucket.tables.progress import Advance
 from fedbucket.tables.raw import BLOCK_ROWS, RawColumn, RawTable, require_library, typed_text
 
