@@ -70,7 +70,7 @@ def audit_round(
     each, delta, found = (1 + confidence) / 2, mechanism.privacy.delta, None
     single = mechanism.canary_norm is not None
     if not single:
-        log.info("noise is in each step: there is no single release that canaries could try")
+        log.info("noise is added at every step: there is no single release to test with canaries")
     elif settings.secure_aggregation is None:
         found = audit(_canaries(mechanism, client, normals), trials, delta, each)
     else:

@@ -28,7 +28,7 @@ def command(app: str, out: Path) -> None:
     with plain_errors():
         task = flower_task(app, Path("pyproject.toml"))
         if out.exists():
-            raise SettingsError(str(out), ["is there already, and stays as it is: name another file with --out"])
+            raise SettingsError(str(out), ["already exists and was not changed: name another file with --out"])
         with out.open("x", encoding="utf-8") as file:  # never over a task that somebody has changed
             file.write(task)
         click.echo(

@@ -24,7 +24,9 @@ def command(path: Path) -> None:
         try:
             file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except FileExistsError as error:
-            raise click.ClickException(f"{path} exists: a key is never made over another, or used twice") from error
+            raise click.ClickException(
+                f"{path} exists: a key is never overwritten or reused; choose another path"
+            ) from error
         with os.fdopen(file, "w") as out:
             out.write(private)
         click.echo(f'key = "{public}"')

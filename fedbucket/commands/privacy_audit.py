@@ -88,7 +88,10 @@ def _audit_table(found: "Audited", trials: int) -> str:
     lines = [f"{title} ({unit})", f"  claimed  ε = {found.claimed:.4f}"]
     if found.if_masks_fail is not None:
         lines.append(f"           ε = {found.if_masks_fail:.4f} if masks fail")
-    tried = [(found.found, f"canaries, {trials}"), (found.trained, f"training from hostile weights, {found.trainings}")]
+    tried = [
+        (found.found, f"canaries, {trials}"),
+        (found.trained, f"training from adversarial weights, {found.trainings}"),
+    ]
     bounds = [f"ε ≥ {bound.epsilon:.4f} by {way} runs in each world" for bound, way in tried if bound]
     lines += [f"{'' if number else '  audited':<9}  {bound}" for number, bound in enumerate(bounds)]
     lines.append(f"           with {found.confidence:.2%} confidence")

@@ -66,12 +66,12 @@ def command(
                 name for name, value in (("--examples", examples), ("--learning-rate", learning_rate)) if value is None
             ]
             raise click.UsageError(
-                f"unit example: {' and '.join(missing)} missing: Δ = ηC/n, one full-batch step a round"
+                f"unit example: {' and '.join(missing)} missing: Δ = ηC/n, one full-batch step per round"
             )
         else:
             sensitivity = one_step_sensitivity(learning_rate, clip_norm, examples, "add-or-remove")
         if quorum is not None and quorum > (clients or 0):
-            raise click.UsageError(f"--quorum {quorum}: expected --clients, and a quorum of these at most")
+            raise click.UsageError(f"--quorum {quorum}: expected --clients, and a quorum no larger than that")
         multiplier = calibrate_multiplier(target, delta, rounds)
         process = calibrate(multiplier, sensitivity, theta, time)
         found = {
@@ -126,17 +126,17 @@ def _table(found: dict[str, Any]) -> str:
         f"  Δ  L2 sensitivity       {found['sensitivity']:.6g}",
         f"  σ  diffusion            {found['sigma']:.6g}",
         f"  a  contraction          {found['contraction']:.6g}",
-        f"  s  noise a coordinate   {found['noise_sd']:.6g}",
+        f"  s  noise per coordinate {found['noise_sd']:.6g}",
         "  ε after each round      " + " ".join(f"{value:.3g}" for value in rounds),
     ]
     lines += [_quorum(share, unit) for share in found.get("shares", ())]
     if found["epsilon"] > _LARGE_EPSILON:
         lines.append(
-            f"  warning: ε above {_LARGE_EPSILON} promises little; take more noise, fewer rounds, or unit example"
+            f"  warning: ε above {_LARGE_EPSILON} is a weak guarantee; use more noise, fewer rounds, or unit example"
         )
     if (examples := found["examples"]) is not None and found["delta"] * examples >= 1:
         lines.append(
-            f"  warning: δ is not below 1/{examples}: to publish one of {examples} rows would keep this promise"
+            f"  warning: δ is not below 1/{examples}: publishing one of {examples} rows would satisfy this guarantee"
         )
     return "\n".join(lines)
 

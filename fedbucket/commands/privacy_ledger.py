@@ -33,7 +33,10 @@ def command(client: Path, run: str | None, federation: Path | None, as_json: boo
         settings = read_client(client)
         state = RunFolder(run_path(run, ["private"])).state(settings.id) if run else private_state(client, settings)
         if run and not any(state.list(keys.ledger(settings.dataset))):
-            click.echo(f"{run} keeps no account for {settings.id}: it ran without noise, or was simulated", err=as_json)
+            click.echo(
+                f"{run} has no privacy ledger for {settings.id}: it ran without differential privacy, or was simulated",
+                err=as_json,
+            )
             if as_json:
                 click.echo(json.dumps({"client": settings.id, "dataset": settings.dataset, "charges": []}, indent=2))
             return
@@ -44,7 +47,7 @@ def command(client: Path, run: str | None, federation: Path | None, as_json: boo
 def _account(settings: ClientSettings, state: Store, federation: Path | None) -> dict[str, Any]:
     genesis, charges, _ = Ledger(state, settings.dataset).read()
     if (budget := settings.budget) is None:
-        raise SettingsError(settings.id, ["budget: expected a [budget] section; δ is in it"])
+        raise SettingsError(settings.id, ["budget: expected a [budget] section, which sets δ"])
     refuse_other_unit(genesis, "the budget", budget)
     found: dict[str, Any] = {
         "client": settings.id,

@@ -32,9 +32,9 @@ def command(client: Path, yes: bool = False) -> None:
         require_create_only(state, "", os.urandom(6).hex())
         Ledger(state, settings.dataset).open(settings.budget.unit, settings.budget.adjacency, os.urandom(32))
         click.echo(
-            f"the account of data set {settings.dataset!r} is open in {state.url}: kept for one {settings.budget.unit} "
-            f"({settings.budget.adjacency}), for good; granted are ε = {settings.budget.epsilon:g} in all "
-            f"(δ = {settings.budget.delta:g})"
+            f"the privacy ledger of data set {settings.dataset!r} is open in {state.url}: its unit is permanently one "
+            f"{settings.budget.unit} ({settings.budget.adjacency}); the budget is ε = {settings.budget.epsilon:g} in "
+            f"total (δ = {settings.budget.delta:g})"
         )
 
 
@@ -45,4 +45,4 @@ def _confirm(earlier: list[str], yes: bool) -> None:
         return
     if not is_interactive():
         raise click.ClickException("no ledger was opened: confirm with --yes")
-    click.confirm("Open it all the same?", abort=True)
+    click.confirm("Open it anyway?", abort=True)

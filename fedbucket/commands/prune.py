@@ -27,13 +27,13 @@ def command(parent: str, federation: str, before: int | None, keep: int | None, 
     interruption.
     """
     if (before is None) == (keep is None):
-        raise click.UsageError("take either --before ROUND or --keep NUMBER: which rounds may go")
+        raise click.UsageError("pass either --before ROUND or --keep NUMBER to select the rounds to prune")
     with plain_errors():
         store, name = parent_bucket(parent, federation)
         first = before if before is not None else (newest_model(store, name) or 0) - (keep or 0)
         found = retention.removable(store, name, first)
         if not found:
-            click.echo(f"nothing to remove: no closed round below {max(first, 0)} has updates that may go")
+            click.echo(f"nothing to remove: no closed round below {max(first, 0)} has updates that can be pruned")
             return
         click.echo(f"{_amount(found)} of {name} in {store.url} would be removed: models, cohorts, receipts stay")
         if not yes:

@@ -26,10 +26,10 @@ def command(run: str, federation: str | None, out: Path | None, as_json: bool) -
         if "://" not in run:
             out = out or RunFolder(run_path(run)).report
         elif out is None and not as_json:
-            raise click.UsageError("for a bucket name the page with --out FILE.html, or take --json")
+            raise click.UsageError("for a bucket name the page with --out FILE.html, or use --json")
         found = recorded(run, federation)
         if not found.finished:
-            click.echo("the run has not finished: the page shows what its parent bucket holds by now", err=True)
+            click.echo("the run has not finished: the page shows what its parent bucket holds so far", err=True)
         if as_json or out is None:
             click.echo(json.dumps({"summary": found.summary, "rounds": found.rounds}, indent=2))
         else:

@@ -54,8 +54,11 @@ def _model(settings: FederationSettings, task: Path | None, init: Path | None) -
         return starting.first_model(task, settings, init)
     if init is None:
         raise click.UsageError(
-            "take either --task, for its initial weights, or --init, for given ones, or both to check these"
+            "pass --task for its initial weights, --init for given weights, or both to check the weights against the "
+            "task"
         )
     model = starting.given_model(init, settings)
-    click.echo(f"{init} was not held against a task: to see whether clients can train it, name theirs with --task")
+    click.echo(
+        f"{init} was not checked against a task: to check that clients can train it, pass their task with --task"
+    )
     return model

@@ -43,7 +43,7 @@ def _in_words(found: dict[str, Any], federation: Path, page: Path) -> str:
     if found["scratch_ledgers"]:
         lines.append(f"{', '.join(found['scratch_ledgers'])} name no `state`. {SCRATCH_LEDGERS}")
     if found["not_counted"]:
-        lines.append(f"not counted are the rows of {', '.join(found['not_counted'])}: no budget left, or no answer")
+        lines.append(f"the rows of {', '.join(found['not_counted'])} were not counted: no budget left, or no answer")
     if found["replaced"]:
         replaced_in_words = count(len(found["replaced"]), "column")
         lines.append(f"{federation}: {replaced_in_words} now with ranges and levels from the counts")

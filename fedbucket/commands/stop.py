@@ -53,6 +53,6 @@ def command(parent: str, federation: str | None, yes: bool) -> None:
 def _describe_ending(store: Store, name: str) -> str | None:
     """Return how the federation ended; None while it runs."""
     if (newest := newest_model(store, name)) is None:
-        raise NotFound(f"{name} in {store.url} has settings, and no model yet: it was not started")
+        raise NotFound(f"{name} in {store.url} has settings but no model yet: it was not started")
     reason = final_reason(open_model(store, name, newest))
     return ending(newest, reason) if reason else None

@@ -92,7 +92,7 @@ def private_state(path: Path, settings: ClientSettings) -> PrunableStore:
         raise SettingsError(
             str(path),
             [
-                "state: is missing: the bucket for private state. `fedbucket run` keeps accounts in its run's "
+                "state: is missing: the bucket for private state. `fedbucket run` keeps privacy ledgers in its run's "
                 f"folder: `fedbucket privacy ledger {path} --run NAME` shows what was spent there"
             ],
         )

@@ -52,4 +52,4 @@ def _other_copy(run: str, store: Store, federation: str) -> Iterator[inspection.
         return
     with copy.open("rb") as file:
         if file_digest(file, "sha256").hexdigest() != finished.sha256:
-            yield inspection.Verdict(finished.round - 1, "bad", f"{copy} is another file than model {finished.round}")
+            yield inspection.Verdict(finished.round - 1, "bad", f"{copy} differs from model {finished.round}")

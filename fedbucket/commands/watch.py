@@ -63,7 +63,7 @@ def _serve(run: str, federation: str | None, pause: int) -> NoReturn:
     from fedbucket.report.serving import page_server  # here and not above: it imports Jinja
 
     with page_server(lambda: recorded(run, federation), 5 * pause) as server:
-        click.echo(f"look at http://127.0.0.1:{server.server_port}/ (Ctrl-C ends it)")
+        click.echo(f"open http://127.0.0.1:{server.server_port}/ (Ctrl-C stops the server)")
         with suppress(KeyboardInterrupt):
             server.serve_forever()
     raise SystemExit(AS_INTENDED)
@@ -73,7 +73,7 @@ def in_words(view: View, by_state: bool = False) -> str:
     """Return the view as lines: the round and its clients, then each metric's curve, ε, and the time left."""
     lines = [status_table(view.status, by_state), *_curves(view.metrics)]
     if view.privacy:
-        lines.append(f"privacy: who answered every round has spent {view.privacy}")
+        lines.append(f"privacy: a client that answered every round has spent {view.privacy}")
     if view.interrupted:
         lines.append("interrupted: `fedbucket run` resumes it")
     elif view.left is not None:

@@ -32,7 +32,7 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
     """Return what summary.json and rounds.jsonl would hold, as far as the bucket tells; raises NotFound."""
     settings = read_settings(store, federation)
     if (newest := newest_model(store, federation)) is None:
-        raise NotFound(f"{federation} in {store.url} has settings, and no model yet: it was not started")
+        raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
     limited = not can_read_rounds(store, federation)
     prefix = keys.public(federation) if limited else keys.everything(federation)
     parsed = ((keys.parse(info.key), info) for info in store.list(prefix))
@@ -110,7 +110,9 @@ def _device(store: Store, update: str) -> str | None:
 def _line(store: Store, settings: FederationSettings, round_: int, objects: _Objects) -> dict[str, Any]:
     summary = read_summary(store, settings.name, round_)
     if summary is None:
-        raise NotFound(f"{keys.Summary(settings.name, round_)} in {store.url}: model {round_ + 1} is there without it")
+        raise NotFound(
+            f"{keys.Summary(settings.name, round_)} in {store.url}: is missing, although model {round_ + 1} exists"
+        )
     bytes_moved = moved(objects[keys.Model(settings.name, round_)].size, _sizes(store, settings, round_, objects))
 
     def created(key: keys.Key) -> float | None:

@@ -153,14 +153,14 @@ def notes(found: Compared) -> Sequence[str]:
     said = [f"{called}: {each.run.warning}" for called, each in found.runs.items() if each.run.warning]
     said += [_over_seeds(found)] if set(found.settings) == {"train.seed"} and found.metrics else []
     if any(each.run.by_client and not each.run.results for each in found.runs.values()):
-        said.append("Without a common test set, metrics are means over the rows that clients hold back.")
+        said.append("Without a common test set, metrics are means over the clients' held-out rows.")
     if any(each.gains for each in found.runs.values()):
         said.append(
-            "Gains have 95 % intervals over the test rows, which are the same (accuracy: in points). Another seed or "
-            "other noise moves a run besides."
+            "Gains have 95 % intervals over the test rows, which are the same (accuracy: in points). They do not "
+            "include variation from seeds or noise."
         )
     elif found.metrics:
-        said.append("No gains: the runs were not tried on the same test rows.")
+        said.append("No gains: the runs were not evaluated on the same test rows.")
     if any(each.spent and not each.spent.agreed for each in found.runs.values()):
         said.append("ε is that of the client which spent most.")
     return said

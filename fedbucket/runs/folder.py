@@ -195,7 +195,7 @@ def _refuse_disagreement(folder: Path, settings: FederationSettings, clients: Ma
         except ConsentRefused as error:
             refusals.append(str(error))
     if refusals:
-        raise ConsentRefused("\n".join([*refusals, f"what a client agrees to is in its file in {folder}"]))
+        raise ConsentRefused("\n".join([*refusals, f"each client's agreement is in its file in {folder}"]))
 
 
 def _pinned(client: ClientSettings, settings: FederationSettings) -> ClientSettings:

@@ -31,7 +31,7 @@ def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> 
     )
     expected = "expected a run's folder, or the name of one under runs/"
     found = f"found {', '.join(there)}" if there else f"found none in {Path('runs').resolve()}"
-    raise SettingsError(run, [f"{expected}: {found}; a bucket goes by its URL, a folder's by file:///…"])
+    raise SettingsError(run, [f"{expected}: {found}; for a bucket give its URL, for a bucket in a folder file:///…"])
 
 
 def run_folder(run: str) -> RunFolder | None:
@@ -48,7 +48,10 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
     if "://" not in run and not (run_path(run) / "buckets").is_dir():
         raise SettingsError(
             run,
-            ["has no buckets: it was simulated, or lost them; `fedbucket report`, `compare` and `export` read it"],
+            [
+                "has no buckets: it was simulated, or they were removed; `fedbucket report`, `compare` and `export` "
+                "read it"
+            ],
         )
     store = open_store(run) if "://" in run else RunFolder(run_path(run)).parent
     if federation and re.fullmatch(keys.FEDERATION, federation) and exists(store, str(keys.Settings(federation))):
@@ -84,7 +87,7 @@ def recorded(run: str, federation: str | None = None) -> Recorded:
         return Recorded(summary, logged or rounds, {})
     found = _json(folder.summary)
     if not found.keys() & {"settings", "settings_sha256"}:
-        raise RunStopped(f"{folder.summary}: is not what a run writes there; `fedbucket run` recreates it")
+        raise RunStopped(f"{folder.summary}: is not a valid run summary; `fedbucket run` recreates it")
     if "settings" not in found:  # of an earlier version
         found["settings"] = read_settings(*parent_bucket(run, federation)).model_dump(mode="json")
     compared = _json(folder.comparison) if folder.comparison.exists() else {}

@@ -135,12 +135,10 @@ class Run:
             source = validate(Table, table, self.place)
         if source is None:
             if (known := self.summary.get("task")) is None:
-                raise TaskError(
-                    f"{self.place}: does not say which task it has: name its file, or its functions, as `task`"
-                )
+                raise TaskError(f"{self.place}: does not record its task: pass its file, or its functions, as `task`")
             source = path = run_path(self.place) / str(known)
             if self._has_changed(path):
-                warnings.warn(f"{source} has changed since {self.place} was run: model() may be another", stacklevel=2)
+                warnings.warn(f"{source} has changed since {self.place} was run: model() may differ", stacklevel=2)
         with own_errors():
             return model_of(model_file(self.place, self._federation), self.place, source)
 

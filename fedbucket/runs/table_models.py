@@ -72,7 +72,7 @@ def _from_client(client: ClientSettings, source: str, federation: str | None) ->
         raise TaskError(f"{name} {_CUSTOM_TASK}")
     store = open_store(agreement.parent, client.identity)
     if agreement.settings_sha256 not in {None, read_settings(store, name).sha256}:
-        raise ConsentRefused(f"{name} in {store.url} has other settings than {source} pins in settings_sha256")
+        raise ConsentRefused(f"{name} in {store.url} does not have the settings that {source} pins in settings_sha256")
     return read_bucket_model(store, name)
 
 

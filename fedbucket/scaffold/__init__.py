@@ -41,7 +41,7 @@ def new_federation(path: Path, template: Kind | None = None) -> list[Path]:
     """
     check_identifier(path.name)
     if path.exists():
-        raise SettingsError(str(path), ["exists already; expected a new folder"])
+        raise SettingsError(str(path), ["already exists; expected a new folder"])
     settings = fill("federation.toml", name=path.name, quorum="2", clients=_ROSTER)
     contents = {"federation.toml": settings, "task.py": fill("task.py"), "local.toml": fill("local.toml")}
     for client in _CLIENTS:

@@ -24,7 +24,7 @@ def flower_task(app: str, project: Path) -> str:
     if not (names := re.fullmatch(r"([\w.]+):(\w+)", app)):
         raise SettingsError(app or "MODULE:APP", ["expected MODULE:APP, such as quickstart.client_app:app"])
     if not project.exists():
-        raise SettingsError(str(project), ["is not in this folder: call this in the folder of the Flower app"])
+        raise SettingsError(str(project), ["is not in this folder: run the command in the folder of the Flower app"])
     config = read_toml(project).get("tool", {}).get("flwr", {}).get("app", {}).get("config", {})
     lines = "\n".join(f"{json.dumps(name)} = {json.dumps(value)}" for name, value in _flat(config))
     return fill("flower_task.py", module=names[1], app=names[2], config=lines)

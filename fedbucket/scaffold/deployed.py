@@ -24,7 +24,7 @@ def deployed_federation(path: Path, cards: Path) -> Path:
     """
     check_identifier(path.name)
     if path.exists():
-        raise SettingsError(str(path), ["exists already; expected a new folder"])
+        raise SettingsError(str(path), ["already exists; expected a new folder"])
     found = {card.stem: _inbox(card) for card in sorted(cards.glob("*.json"))}
     if not found:
         raise SettingsError(str(cards), ["expected the clients' cards, each under the client's id: hospital-a.json"])
@@ -46,7 +46,7 @@ def _inbox(card: Path) -> str | None:
         said = "expected a client's card, which `terraform output -json cards` prints in the client's folder"
         raise SettingsError(str(card), [said]) from error
     if client != card.stem:
-        raise SettingsError(str(card), [f"is the card of {client}: call the file {client}.json"])
+        raise SettingsError(str(card), [f"is the card of {client}: rename the file to {client}.json"])
     return bucket
 
 

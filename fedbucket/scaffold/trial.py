@@ -48,7 +48,7 @@ def federation_from(
     """
     check_identifier(path.name)
     if path.exists():
-        raise SettingsError(str(path), ["exists already; expected a new folder"])
+        raise SettingsError(str(path), ["already exists; expected a new folder"])
     clients = _clients(files)
     with tempfile.TemporaryDirectory() as cache:
         sites = Sites([data_source(Path(), file, Path(cache)) if isinstance(file, str) else file for file in files])

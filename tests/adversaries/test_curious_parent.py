@@ -336,7 +336,7 @@ def test_weights_beside_which_several_steps_would_round_a_row_off_cost_nothing_a
 ):
     federation = real(tmp_path, agreed("example", rounds=1, train=STRONG["example"] | {"local_epochs": 3}))
     publish(federation, 0, linear(federation, weight))
-    with pytest.raises(FedbucketError, match=r"weights are .* long: .*; nothing was learned"):
+    with pytest.raises(FedbucketError, match=r"weights have the norm .*: .*; nothing was learned"):
         federation.train()
     assert (federation.charges(), federation.uploads()) == ([], {})
 

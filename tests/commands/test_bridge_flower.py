@@ -48,7 +48,7 @@ def test_a_task_that_somebody_may_have_changed_stays() -> None:
 
 def test_whoever_is_in_another_folder_is_told_where_to_go() -> None:
     Path("pyproject.toml").unlink()
-    assert "call this in the folder of the Flower app" in said(
+    assert "run the command in the folder of the Flower app" in said(
         "bridge", "flower", "quickstart.client_app:app", status=1
     )
 

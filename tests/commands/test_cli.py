@@ -361,7 +361,7 @@ def test_what_is_not_there_is_said_without_a_traceback(tmp_path: Path) -> None:
     assert "does not exist" in fedbucket("run", "nothing.toml", cwd=tmp_path, status=2).stderr
     assert "name" in fedbucket("new", "Not A Name", cwd=tmp_path, status=1).stderr
     fedbucket("new", "twice", cwd=tmp_path)
-    assert "exists already" in fedbucket("new", "twice", cwd=tmp_path, status=1).stderr
+    assert "already exists" in fedbucket("new", "twice", cwd=tmp_path, status=1).stderr
     (tmp_path / "file").write_text("")
     said = fedbucket("new", "file/clinic", cwd=tmp_path, status=1).stderr
     assert said == "Error: file/clinic: Not a directory\n"

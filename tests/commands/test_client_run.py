@@ -262,7 +262,7 @@ def test_a_client_that_holds_no_rows_back_is_told_so(tmp_path: Path):
     write_data(tmp_path / "own.npz", validation=0)
     said = CliRunner().invoke(main, ["client", "evaluate", str(own.toml)])
     assert said.exit_code == 1
-    assert "expected rows that are held back from training" in said.output
+    assert "expected held-out rows" in said.output
 
 
 def test_once_looks_once_and_leaves_alone_what_another_process_is_at(tmp_path: Path):

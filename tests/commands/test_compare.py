@@ -33,7 +33,7 @@ def test_a_gain_has_its_interval_where_the_test_rows_are_the_same_and_is_not_tol
     assert gain["gain"] == pytest.approx(0.1)
     assert 0 < gain["low"] < 0.1 < gain["high"] < 0.2
     assert runs["other-rows"]["gains_over_the_first"] == {}
-    assert "not tried on the same test rows" in said("compare", "one", "other-rows")
+    assert "not evaluated on the same test rows" in said("compare", "one", "other-rows")
 
 
 def test_runs_without_a_common_test_set_are_compared_on_the_rows_that_clients_hold_back() -> None:
@@ -50,7 +50,7 @@ def test_runs_without_a_common_test_set_are_compared_on_the_rows_that_clients_ho
     gain = runs["two"]["gains_over_the_first"]["accuracy"]
     assert gain["gain"] == pytest.approx(0.1)
     assert 0.05 < gain["low"] < 0.1 < gain["high"] < 0.15
-    assert "rows that clients hold back" in said("compare", "one", "two")
+    assert "the clients' held-out rows" in said("compare", "one", "two")
 
 
 def test_an_epsilon_stands_beside_its_unit_and_delta() -> None:

@@ -42,7 +42,7 @@ def test_a_key_is_made_once_and_its_owner_alone_can_read_it(tmp_path: Path) -> N
     private = path.read_text()
     again = called("keygen", path)
     assert (again.exit_code, path.read_text()) == (1, private)
-    assert "never made over another" in again.output
+    assert "never overwritten" in again.output
     assert public_line(read_key(agreement("env:KEY"), tmp_path, {"KEY": private})) in line
 
 

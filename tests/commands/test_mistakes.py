@@ -163,9 +163,9 @@ def test_a_task_that_standardises_by_its_own_mean_is_refused_before_the_first_ch
     protect_examples(clinic)
     change(clinic / "task.py", "    # Each row", "    rows[:, :-1] -= rows[:, :-1].mean(axis=0)\n    # Each row")
     told = said("run", "clinic/federation.toml")
-    assert "one row less in" in told
+    assert "removing one row from" in told
     assert "hospital-a.csv changes the values of other rows" in told
-    assert "Take constants that all clients agree on; nothing was charged" in told
+    assert "Use constants that all clients agree on; nothing was charged" in told
     assert not [path for path in Path("runs/clinic/private").rglob("*") if path.is_file()]
 
 
@@ -183,7 +183,7 @@ def test_a_task_that_holds_rows_out_by_their_position_is_named_and_goes_on(clini
 
 def test_a_task_in_which_each_row_stands_alone_passes(clinic: Path, said: Said) -> None:
     protect_examples(clinic)
-    assert "one row less" not in said("run", "clinic/federation.toml", status=0)
+    assert "removing one row" not in said("run", "clinic/federation.toml", status=0)
 
 
 def test_a_split_that_is_drawn_anew_at_each_call_is_refused(clinic: Path, said: Said) -> None:
@@ -194,7 +194,7 @@ def test_a_split_that_is_drawn_anew_at_each_call_is_refused(clinic: Path, said: 
         "np.random.default_rng().random(len(rows)) < .2",
     )
     told = said("run", "clinic/federation.toml")
-    assert "gives other examples at each call, and some that are held back are trained on" in told
+    assert "returns different examples at each call, so held-out examples leak into training" in told
 
 
 def test_rows_in_another_order_at_each_call_are_the_same_rows(clinic: Path, said: Said) -> None:
@@ -225,7 +225,7 @@ def test_what_is_unusual_and_sound_runs(clinic: Path, said: Said, more: str) -> 
     [
         (
             "def train(model, source, round_):\n    return torch.nn.Linear(2, 2)",
-            "train() returned another model, which nobody would look at",
+            "train() returned another model, which would be ignored",
         ),
         (
             "def model():\n    return torch.nn.LazyLinear(2)",
@@ -301,9 +301,9 @@ def test_declared_and_present_rows_that_differ_are_said_before_the_first_round(
 ) -> None:
     change(clinic / "federation.toml", "examples = 150", f"examples = {declared}")
     told = said("run", "clinic/federation.toml", status=0)
-    present = int(re.search(rf"hospital-b: declared are {declared} examples .*there are (\d+) to train on", told)[1])
+    present = int(re.search(rf"hospital-b: {declared} examples are declared .*there are (\d+) to train on", told)[1])
     assert 100 < present < 150
-    assert told.index("declared are") < told.index("round 1/")
+    assert told.index("are declared") < told.index("round 1/")
     page = Path("runs/clinic/report.html").read_text()
     assert "Declared examples" in page
     assert f"hospital-b {declared}" in page
@@ -313,8 +313,8 @@ def test_more_rows_than_declared_are_refused_where_one_of_them_is_protected(clin
     protect_examples(clinic)
     change(clinic / "federation.toml", "examples = 150", "examples = 119")
     told = said("run", "clinic/federation.toml")
-    assert re.search(r"hospital-b: .*: declared are 119 examples .* there are 1\d\d to train on", told)
-    assert "more than the agreed ε = 8 (unit: one example, add-or-remove; δ = 1e-05)" in told
+    assert re.search(r"hospital-b: .*: 119 examples are declared .* there are 1\d\d to train on", told)
+    assert "exceed the agreed ε = 8 (unit: one example, add-or-remove; δ = 1e-05)" in told
     assert not [path for path in Path("runs/clinic/private").rglob("*.json") if path.is_file()]
 
 
@@ -400,7 +400,7 @@ def test_a_device_that_is_not_there_is_said_at_the_start(clinic: Path, said: Sai
     change(clinic / "clients/hospital-b.toml", 'id = "hospital-b"', 'id = "hospital-b"\ndevice = "cuda:9"')
     told = said("run", "clinic/federation.toml")
     assert 'hospital-b: 1 mistake device: "cuda:9": torch' in told
-    assert 'or take "cpu"' in told
+    assert 'or use "cpu"' in told
 
 
 def test_other_settings_than_the_runs_are_named(clinic: Path, said: Said) -> None:
@@ -466,7 +466,7 @@ def test_weights_of_another_model_are_refused_with_both_lists_of_names(clinic: P
     assert "only in the file: ['0', '1']" in told
     assert "only in the model: ['0.bias', '0.weight', '2.bias', '2.weight']" in told
     assert not Path("bucket").exists()
-    assert "given was not held against a task" in said(*command, status=0)
+    assert "given was not checked against a task" in said(*command, status=0)
 
 
 @pytest.mark.parametrize("name", ["e_weight", "h_weight"])
@@ -587,7 +587,7 @@ def test_a_model_that_was_exchanged_after_the_run_is_found(clinic: Path, said: S
     assert "2 rounds, 0 bad" in said("verify", "clinic", status=0)
     first = Path("runs/clinic/buckets/parent/clinic/public/models/000000.safetensors")
     shutil.copy(first, "runs/clinic/model.safetensors")
-    assert "model.safetensors is another file than model 2" in said("verify", "clinic")
+    assert "model.safetensors differs from model 2" in said("verify", "clinic")
 
 
 def test_a_task_that_has_changed_since_the_run_is_told(clinic: Path, said: Said) -> None:
@@ -637,7 +637,7 @@ def test_a_metric_that_is_not_finite_can_be_watched(clinic: Path, said: Said) ->
 def test_a_summary_of_something_else_is_named(clinic: Path, said: Said) -> None:
     said("run", "clinic/federation.toml", status=0)
     Path("runs/clinic/summary.json").write_text("{}")
-    assert "summary.json: is not what a run writes there" in said("export", "clinic", "--to", "json")
+    assert "summary.json: is not a valid run summary" in said("export", "clinic", "--to", "json")
 
 
 def test_a_quorum_of_more_clients_than_there_are_is_refused(said: Said) -> None:
@@ -656,7 +656,7 @@ def test_a_quorum_of_more_clients_than_there_are_is_refused(said: Said) -> None:
         "5",
     ]
     for more in ([], ["--clients", 3]):
-        assert "--quorum 5: expected --clients, and a quorum of these at most" in said(*command, *more, status=2)
+        assert "--quorum 5: expected --clients, and a quorum no larger than that" in said(*command, *more, status=2)
 
 
 def test_a_run_that_is_not_there_is_answered_with_those_that_are(clinic: Path, said: Said) -> None:
@@ -675,7 +675,7 @@ def test_a_run_that_is_not_finished_has_a_page_of_what_is_there(clinic: Path, sa
         "clinic/task.py",
         status=0,
     )
-    assert "the run has not finished: the page shows what its parent bucket holds by now" in said(
+    assert "the run has not finished: the page shows what its parent bucket holds so far" in said(
         "report", "clinic", status=0
     )
     assert "Not finished: no round has closed yet" in Path("runs/clinic/report.html").read_text()
@@ -688,7 +688,7 @@ def test_the_account_of_a_runs_client_is_looked_for_in_the_run(clinic: Path, sai
         "privacy", "ledger", client
     )
     told = said("privacy", "ledger", client, "--run", "clinic", status=0)
-    assert "clinic keeps no account for hospital-a: it ran without noise, or was simulated" in told
+    assert "clinic has no privacy ledger for hospital-a: it ran without differential privacy, or was simulated" in told
 
 
 def test_what_a_calibration_lacks_is_named(said: Said) -> None:

@@ -40,7 +40,7 @@ def test_a_client_without_an_inbox_has_none_in_the_settings(tmp_path: Path) -> N
         ("<html>Sign in</html>", "expected a client's card"),
         ('{"bucket": "gs://parent"}', "expected a client's card"),
         ("[]", "expected a client's card"),
-        ('{"inbox": null, "client": "clinic-b"}', "is the card of clinic-b: call the file clinic-b.json"),
+        ('{"inbox": null, "client": "clinic-b"}', "is the card of clinic-b: rename the file to clinic-b.json"),
     ],
 )
 def test_a_wrong_card_is_named_and_nothing_is_written(card: str, said: str, tmp_path: Path) -> None:

@@ -97,7 +97,7 @@ def test_before_anything_is_created_the_noise_is_told_and_an_unreachable_toleran
 
 
 def test_where_to_start_from_is_said_once(folder: Path) -> None:
-    assert "either --task" in begin(folder, "nothing", status=2).stderr
+    assert "pass --task for its initial weights" in begin(folder, "nothing", status=2).stderr
     said = begin(folder, "nothing", "--init", "clinic/task.py", status=1).stderr
     assert "expected a safetensors file to start from" in said
     assert not (folder / "nothing").exists()

@@ -78,7 +78,7 @@ def charge(client: Path, federation: Path, rounds: range, multiplier: float) -> 
 def test_who_opens_an_account_is_told_what_it_protects_and_that_it_is_for_good(tmp_path: Path):
     client = written(tmp_path, "client.toml", CLIENT)
     first = said("open", client)
-    assert "kept for one example (add-or-remove), for good; granted are ε = 8 in all (δ = 1e-05)" in first
+    assert "permanently one example (add-or-remove); the budget is ε = 8 in total (δ = 1e-05)" in first
     assert "already has a privacy ledger" in said("open", client, status=1)
 
 

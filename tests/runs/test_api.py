@@ -158,7 +158,7 @@ def test_a_task_that_trains_itself_draws_anew_in_every_round_and_the_same_in_the
 def test_single_rows_are_not_promised_where_a_task_trains_itself() -> None:
     functions = new_federation() | {"train": add_one}
     said("new", "private", "--model", "logistic", "--from", "clinic/data/hospital-a.csv", "clinic/data/hospital-b.csv")
-    with pytest.raises(RunStopped, match=r"hospital-a and hospital-b: .*nobody can bound what one row does"):
+    with pytest.raises(RunStopped, match=r"hospital-a and hospital-b: .*impossible with a custom train"):
         fedbucket.run("private", functions, quiet=True)
     assert not list(Path("runs/private/buckets").glob("parent/*")), "nothing was begun"
 

@@ -52,8 +52,8 @@ def worth(settings: ClientSettings, federation: str, parent: Store, folder: Path
     held_out = task.data(source, "validation", declared.validation_examples)
     if held_out is None:
         raise TaskError(
-            f"{task.path}: data({source!r}, 'validation') returned None; expected rows that are held back from "
-            "training: on others nothing can be measured"
+            f"{task.path}: data({source!r}, 'validation') returned None; expected held-out rows, which the evaluation "
+            "needs"
         )
     module = task.model(0)
     load_into(module, model)

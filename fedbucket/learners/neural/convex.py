@@ -30,8 +30,8 @@ def refuse_unknown_convexity(model: nn.Module, own_loss: bool) -> None:
     own_weights = {name for name, _ in model.named_parameters()} - {"weight", "bias"}  # of weight_norm, for one
     if type(model) is not nn.Linear or own_weights or own_loss:
         raise UnsupportedModel(
-            "several full-batch steps with noise on their result need a convex loss, known here for one "
-            'torch.nn.Linear under cross entropy only; take local_epochs = 1, or privacy.mechanism = "dp-sgd"'
+            "several full-batch steps with noise on their result need a convex loss, which is supported only for one "
+            'torch.nn.Linear with cross entropy; set local_epochs = 1, or privacy.mechanism = "dp-sgd"'
         )
 
 
@@ -65,8 +65,8 @@ def full_batch_steps(
     """
     if inputs.ndim != 2 or targets.ndim != 1 or targets.is_floating_point():
         raise UnsupportedModel(
-            "several full-batch steps with noise on their result take one row of numbers and one class an example, got "
-            f"{inputs.ndim - 1} and {targets.ndim - 1} dimensions an example, targets in {targets.dtype}"
+            "several full-batch steps with noise on their result need one row of numbers and one class per example, "
+            f"got {inputs.ndim - 1} and {targets.ndim - 1} dimensions per example, targets in {targets.dtype}"
         )
     rows = torch.where(inputs.isfinite().all(dim=1, keepdim=True), inputs, 0.0).double()
     rows /= rows.norm(dim=1, keepdim=True).clamp(min=1.0)
@@ -76,8 +76,8 @@ def full_batch_steps(
     length = math.sqrt(sum(float(tensor.square().sum()) for tensor in start.values()))
     if not length <= largest:
         raise InvalidTensorFile(
-            f"the global model's weights are {length:.3g} long: beyond {largest:.3g}, one of {declared} examples can "
-            "be less than float64 rounds off; nothing was learned"
+            f"the global model's weights have the norm {length:.3g}: above {largest:.3g}, float64 rounding can exceed "
+            f"the effect of one of {declared} examples; nothing was learned"
         )
     weights = {name: start[name].clone().requires_grad_(parameters[name].requires_grad) for name in start}
     optimizer = LocalOptimizer(weights.values(), "sgd", learning_rate)

@@ -38,7 +38,7 @@ def missing_rows(folder: Path, source: str) -> str | None:
         lines = [line for line in file.read(_HEAD).splitlines() if line.strip()]
     if not lines:
         return f"no rows in {path}: it is empty"
-    return f"no rows in {path}: nothing is below its header" if len(lines) == 1 and path.suffix in _TABLES else None
+    return f"no rows in {path}: it has only a header" if len(lines) == 1 and path.suffix in _TABLES else None
 
 
 def misfit(task: Task, module: Module, dataset: Dataset[Any], device: str, failed: bool = False) -> str | None:
@@ -91,7 +91,7 @@ def _no_probabilities(task: Task, output: Tensor, targets: Tensor) -> str | None
         task.loss(output, targets)
     except TaskError as error:
         if "between 0 and 1" in str(error):
-            return f"{error}: expected probabilities; for a model without a sigmoid take BCEWithLogitsLoss"
+            return f"{error}: expected probabilities; for a model without a sigmoid use BCEWithLogitsLoss"
     return None
 
 
@@ -140,7 +140,7 @@ def _dtype(module: Module) -> torch.dtype:
 def _unfit_targets(output: Tensor, targets: Tensor) -> str | None:
     """Return why cross entropy, the default loss, cannot take them; None if it can."""
     if output.ndim < 2:
-        return f"model() gives an output of shape {tuple(output.shape)}, expected one column a class; or add a loss()"
+        return f"model() gives an output of shape {tuple(output.shape)}, expected one column per class; or add a loss()"
     if targets.ndim != output.ndim - 1:
         return None
     if targets.is_floating_point():
@@ -151,6 +151,6 @@ def _unfit_targets(output: Tensor, targets: Tensor) -> str | None:
         return None
     columns = f"{output.shape[1]} column{'s' * (output.shape[1] > 1)}"
     return (
-        f"the model's output has {columns}, and targets of data() reach {largest}: expected {largest + 1}, one a "
+        f"the model's output has {columns}, and targets of data() reach {largest}: expected {largest + 1}, one per "
         "class, counted from 0"
     )

@@ -26,7 +26,7 @@ def check_device(device: str, source: str) -> None:
     if not re.fullmatch(r"cpu|mps|cuda(:[0-9]+)?", device):
         raise SettingsError(source, [f'device: expected "cpu", "cuda", "cuda:1", … or "mps", got "{device}"'])
     if device != "cpu" and (problem := _problem(device)):
-        raise SettingsError(source, [f'device: "{device}": {problem}, or take "cpu"'])
+        raise SettingsError(source, [f'device: "{device}": {problem}, or use "cpu"'])
 
 
 def _problem(device: str) -> str | None:

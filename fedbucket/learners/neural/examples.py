@@ -71,8 +71,9 @@ def refuse_leaking_split(task: Task, source: str, dataset: Dataset[Any]) -> None
         return
     if _rows(held_back) & (_rows(again) - _rows(tensors[0])):
         raise TaskError(
-            f"{task.path}: data({source!r}, 'train') gives other examples at each call, and some that are held back "
-            "are trained on: split by a fixed seed (torch.Generator().manual_seed(0)) or, better, by what a row says"
+            f"{task.path}: data({source!r}, 'train') returns different examples at each call, so held-out examples "
+            "leak into training: split by a fixed seed (torch.Generator().manual_seed(0)) or, better, by each row's "
+            "content"
         )
 
 
@@ -100,6 +101,8 @@ def _declared(task: Task, source: str, present: int, entry: ClientEntry) -> str 
     means = (
         f"only the first {entry.examples} are used; declare more, or cut the data to these"
         if present > entry.examples
-        else "in the average it weighs as much as it declares"
+        else "its weight in the average is the declared count"
     )
-    return f"declared are {entry.examples} examples ([[client]], examples), there are {present} to train on: {means}"
+    return (
+        f"{entry.examples} examples are declared ([[client]], examples), but there are {present} to train on: {means}"
+    )

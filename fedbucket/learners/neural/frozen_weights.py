@@ -52,8 +52,8 @@ def refuse_other_base(base: Mapping[str, Tensor], expected: str, where: Path | s
     """Raise TaskError unless `base`, of what is at `where`, has the digest that the global model names."""
     if (found := digest_of(base)) != expected:
         raise TaskError(
-            f"{where} freezes other weights than the federation began with: expected SHA-256 {expected[:16]}…, got "
-            f"{found[:16]}…; model() must load the same base everywhere: the same file, or version of its package"
+            f"{where} freezes different weights than the federation started with: expected SHA-256 {expected[:16]}…, "
+            f"got {found[:16]}…; model() must load the same base everywhere: the same file, or version of its package"
         )
 
 
@@ -73,8 +73,8 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
     base = {name: tensor for name, tensor in base_of(task, module, other_seed=1).items() if name in given}
     if others := [name for name, own in base.items() if not np.array_equal(given[name], _widened(own).cpu().numpy())]:
         raise TaskError(
-            f"the global model brings other values for {visible(others[0])}, which the task freezes: expected the "
-            "trained weights alone; nothing was learned. Ask whoever runs the parent"
+            f"the global model has different values for {visible(others[0])}, which the task freezes: expected only "
+            "the trainable weights; nothing was learned. Contact the parent's operator"
         )
 
 

@@ -220,7 +220,7 @@ class LocalTraining:
         if not self._diverged and not all(map(is_finite, trained)):
             self._diverged = True  # said once: most often every later round ends so, too
             log.warning(
-                "%s: training ended in weights that are not finite: look for NaN in the data, or take a smaller "
+                "%s: training produced weights that are not finite: look for NaN in the data, or use a smaller "
                 "train.learning_rate",
                 self._settings.id,
             )
@@ -230,11 +230,11 @@ class LocalTraining:
     ) -> Difference:
         """Return the difference of a training that is private to one example, or that the release makes so."""
         if self._settings.device == "mps":
-            raise UnsupportedModel('device: "mps" lacks float64, in which gradients are clipped and summed; take "cpu"')
+            raise UnsupportedModel('device: "mps" lacks float64, in which gradients are clipped and summed; use "cpu"')
         if kind := unshown(self._settings.device):
             log.warning(
-                'device: on "%s" it has not been shown that one row leaves the rounding of others alone, which unit '
-                '"example" assumes; try it (python -m tests.places --device %s, in a checkout), or take "cpu"',
+                'device: on "%s" it is not verified that a row\'s rounding is independent of the other rows, which '
+                'unit "example" assumes; test it (python -m tests.places --device %s, in a checkout), or use "cpu"',
                 kind,
                 self._settings.device,
             )

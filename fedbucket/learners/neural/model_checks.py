@@ -21,8 +21,8 @@ def refuse_rows_out_of_sight(task: Task, settings: FederationSettings) -> None:
     """Raise UnsupportedModel if single rows are to be protected in a task that trains itself."""
     if task.trains_itself and settings.guarantee is not None and settings.guarantee.unit == "example":
         raise UnsupportedModel(
-            f"{task.path}: nobody can bound what one row does in a train() of the task's own, as privacy.unit = "
-            '"example" needs: take unit = "client", which protects the update as a whole, or leave train() out'
+            f'{task.path}: privacy.unit = "example" must bound the effect of one row, which is impossible with a '
+            'custom train(): set unit = "client", which protects the update as a whole, or leave train() out'
         )
 
 
@@ -31,9 +31,9 @@ def refuse_undeclared_rows(task: Task, present: int, settings: FederationSetting
     if settings.guarantee is not None and not settings.has_room(client, present):
         declared, agreed = settings.declared(client).examples, settings.guarantee
         raise TaskError(
-            f"{task.path}: declared are {declared} examples ([[client]], examples), there are {present} to train on. "
-            f"Then one of them may have more than the agreed ε = {agreed.epsilon:g} ({agreed.in_words}): declare more, "
-            f"or cut the data to {declared}"
+            f"{task.path}: {declared} examples are declared ([[client]], examples), but there are {present} to train "
+            f"on. The privacy loss of an example could then exceed the agreed ε = {agreed.epsilon:g} "
+            f"({agreed.in_words}): declare more, or cut the data to {declared}"
         )
 
 
@@ -44,8 +44,8 @@ def refuse_unfit_metrics(task: Task, metrics: Metrics, stop: StopSettings) -> No
     """
     if metrics and stop.patience is not None and stop.metric not in metrics:
         raise TaskError(
-            f"{task.path}: metrics() gave {sorted(metrics)}; expected {stop.metric!r} among them, by which the "
-            "federation stops (stop.metric)"
+            f"{task.path}: metrics() gave {sorted(metrics)}; expected {stop.metric!r} among them, which early "
+            "stopping uses (stop.metric)"
         )
     unfit = {
         name: value
@@ -55,7 +55,7 @@ def refuse_unfit_metrics(task: Task, metrics: Metrics, stop: StopSettings) -> No
     if unfit or len(metrics) > MAX_METRICS:
         raise TaskError(
             f"{task.path}: metrics() gave {unfit or len(metrics)}, expected numbers below {LARGEST_METRIC:g} in "
-            f"magnitude, at most {MAX_METRICS}, by names of at most {MAX_METRIC_NAME} characters: these are shared"
+            f"magnitude, at most {MAX_METRICS}, with names of at most {MAX_METRIC_NAME} characters: these are shared"
         )
 
 

@@ -47,17 +47,17 @@ def refuse_rows_that_lean_on_others(task: Task, source: str) -> str | None:
         with tempfile.TemporaryDirectory() as folder:
             moved = _moved(task, Path(source), Path(folder))
     except (FedbucketError, OSError, TypeError, ValueError) as error:
-        log.info("whether one row bears on others was not tried: %s", error)
+        log.info("row independence was not checked: %s", error)
         return None
     if moved == "values":
         raise UnsupportedModel(
-            f"{task.path}: one row less in {source} changes the values of other rows that data() gives, as it does if "
-            'they are standardised by their own mean or largest value: unit "example" then protects nobody. Take '
-            "constants that all clients agree on; nothing was charged"
+            f"{task.path}: removing one row from {source} changes the values of other rows that data() gives, as it "
+            'does if they are standardised by their own mean or largest value: unit "example" then protects nobody. '
+            "Use constants that all clients agree on; nothing was charged"
         )
     return (
-        f"{task.path}: one row less in {source} moves others into or out of training, as it does if rows are held out "
-        "by position: they count twice. Hold rows out by their content, as the task of `fedbucket new` does"
+        f"{task.path}: removing one row from {source} moves others into or out of training, as it does if rows are "
+        "held out by position: they count twice. Hold rows out by their content, as the task of `fedbucket new` does"
         if moved == "split"
         else None
     )
@@ -109,7 +109,7 @@ def _extracts(source: Path) -> tuple[Extract, NDArray[np.int64]]:
     header, *lines = found if len(head) < _HEAD else found[:-1]  # the last line may be cut off
     lines = lines[:_ROWS]
     if b"\0" in head or len(lines) < 3:
-        raise ValueError(f"{source} is no table of lines")
+        raise ValueError(f"{source} is not a table with one row per line")
 
     def write(path: Path, without: int | None) -> None:
         path.write_bytes(b"".join([header, *(line for row, line in enumerate(lines) if row != without)]))

@@ -62,8 +62,8 @@ class Task:
             raise TaskError(f"{self.path}: model() returned {type(model).__name__}, expected a torch.nn.Module")
         if lazy := [name for name, each in model.named_parameters() if is_lazy(each)]:
             raise TaskError(
-                f"{self.path}: model() has a lazy layer, whose weights {lazy[0]!r} have no size yet: name the number "
-                "of its inputs, as in Linear(64, 10) for LazyLinear(10)"
+                f"{self.path}: model() has a lazy layer, whose weights {lazy[0]!r} have no size yet: specify its "
+                "input size, as in Linear(64, 10) for LazyLinear(10)"
             )
         if not any(each.requires_grad and each.is_floating_point() and each.numel() for each in model.parameters()):
             raise TaskError(f"{self.path}: model() has no weights to train, expected at least one floating parameter")
@@ -93,8 +93,8 @@ class Task:
             found = self.module.train(model, source, round_)
         if isinstance(found, Module) and not set(map(id, found.parameters())) & set(map(id, model.parameters())):
             raise TaskError(
-                f"{self.path}: train() returned another model, which nobody would look at: train the one that it is "
-                "given, or copy the weights into that: model.load_state_dict(other.state_dict())"
+                f"{self.path}: train() returned another model, which would be ignored: train the given model in "
+                "place, or copy the weights into it: model.load_state_dict(other.state_dict())"
             )
 
     @property

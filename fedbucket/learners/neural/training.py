@@ -132,9 +132,9 @@ def count_correct(task: Task, module: Module, dataset: Dataset[Any], device: str
             outputs = answer(seated(inputs, rows))
         if outputs.ndim != 2 or targets.ndim != 1:
             raise UnsupportedModel(
-                f"{task.path}: the number of right answers can be shared with noise where an example has one row of "
-                "outputs and one class: expected shapes (n, classes) and (n,), got "
-                f'{(len(inputs), *outputs.shape[1:])} and {tuple(targets.shape)}; take metrics.share = "none"'
+                f"{task.path}: a noised accuracy can be shared only if an example has one row of outputs and one "
+                f"class: expected shapes (n, classes) and (n,), got {(len(inputs), *outputs.shape[1:])} and "
+                f'{tuple(targets.shape)}; set metrics.share = "none"'
             )
         right = (outputs.argmax(dim=1) == seated(targets, rows)) & outputs.isfinite().all(dim=1)
         correct += int((right.cpu() & torch.from_numpy(rows != HOLE)).sum())

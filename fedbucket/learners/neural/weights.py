@@ -55,7 +55,8 @@ def fitted(
     both = arrays_of({name: base[name] for name in sorted(base.keys() & given.keys())})
     if others := [name for name, array in both.items() if not np.array_equal(given[name], array)]:
         raise TaskError(
-            f"the given weights are for another base: {task} freezes other values of {', '.join(others[:_MOST_NAMED])}"
+            f"the given weights are for another base: {task} freezes different values for "
+            f"{', '.join(others[:_MOST_NAMED])}"
         )
     given = {name: array for name, array in given.items() if name not in base}
     state, first = {name: each for name, each in module.state_dict().items() if name not in base}, tied(module)
@@ -97,9 +98,8 @@ def load_into(module: Module, data: bytes) -> None:
     if differences := _differences(arrays, state):
         lines = "\n".join(f"  {line}" for line in differences)
         raise TaskError(
-            f"the task's model() is not the federation's global model:\n{lines}\n"
-            "a federation keeps the model that it began with: take the task that made it, or begin another federation "
-            "(`fedbucket run`: in another folder, --out)"
+            f"the task's model() is not the federation's global model:\n{lines}\na federation's architecture cannot "
+            "change: use the original task, or start a new federation (`fedbucket run`: in another folder, --out)"
         )
     _copy(arrays, state)
 

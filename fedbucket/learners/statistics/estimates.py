@@ -84,9 +84,9 @@ def counting(settings: FederationSettings, epsilon: float) -> Counting:
     """
     table, guarantee = settings.table, settings.guarantee
     if table is None:
-        raise SettingsError(settings.name, ["table: is missing: statistics are of the columns that it names"])
+        raise SettingsError(settings.name, ["table: is missing: statistics are computed for the columns that it lists"])
     if guarantee is None or not guarantee.noises_sums:
-        said = 'expected unit = "example", and a mechanism that puts noise on each round, and not on each step'
+        said = 'expected unit = "example", and a mechanism that adds noise once per round, not at every step'
         raise SettingsError(settings.name, [f"privacy: {said}"])
     content = json.loads(settings.to_bytes())
     for section in ("train", "strategy", "stop", "metrics"):

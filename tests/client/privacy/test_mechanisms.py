@@ -222,7 +222,7 @@ class Shaped(nn.Linear):
 )
 def test_anything_that_is_not_known_to_be_convex_is_refused(model: Any):
     with pytest.raises(
-        UnsupportedModel, match=r'known here for one torch.nn.Linear .* local_epochs = 1, or .*"dp-sgd"'
+        UnsupportedModel, match=r'supported only for one torch.nn.Linear .* local_epochs = 1, or .*"dp-sgd"'
     ):
         refuse_unknown_convexity(model(), own_loss=False)
 
@@ -230,7 +230,7 @@ def test_anything_that_is_not_known_to_be_convex_is_refused(model: Any):
 def test_a_linear_layer_is_known_to_be_convex_under_the_default_loss_only():
     refuse_unknown_convexity(nn.Linear(2, 3), own_loss=False)
     refuse_unknown_convexity(nn.Linear(2, 3, bias=False), own_loss=False)
-    with pytest.raises(UnsupportedModel, match="under cross entropy only"):
+    with pytest.raises(UnsupportedModel, match="with cross entropy"):
         refuse_unknown_convexity(nn.Linear(2, 3), own_loss=True)
 
 
@@ -319,7 +319,7 @@ def test_weights_with_which_one_row_could_make_the_difference_infinite_are_refus
     with torch.no_grad():
         model.weight[0] = 1.7e308
     rows = (torch.tensor([row], dtype=torch.float64), torch.zeros(1, dtype=torch.long))
-    with pytest.raises(InvalidTensorFile, match=r"weights are inf long: .* float64 rounds off"):
+    with pytest.raises(InvalidTensorFile, match=r"weights have the norm inf: .* float64 rounding"):
         full_batch_steps(model, *rows, learning_rate=RATE, steps=STEPS, declared=DECLARED)
 
 
@@ -413,7 +413,7 @@ def test_one_row_cannot_move_the_weight_of_all_others_by_having_a_class():
     ids=["class probabilities", "numbers", "sequences", "several classes", "one example"],
 )
 def test_targets_whose_gradients_have_no_bound_are_refused(inputs: torch.Tensor, targets: torch.Tensor):
-    with pytest.raises(UnsupportedModel, match="one row of numbers and one class an example"):
+    with pytest.raises(UnsupportedModel, match="one row of numbers and one class per example"):
         moved((inputs, targets))
 
 

@@ -262,7 +262,7 @@ def test_a_model_that_keeps_statistics_of_its_examples_is_refused_before_anythin
     for mechanism in MECHANISMS:
         (tmp_path / mechanism).mkdir()
         federation = real(tmp_path / mechanism, agreed(mechanism), statistics)
-        with pytest.raises(TaskError, match=r"layer '1': .* got BatchNorm1d, .* replace it by GroupNorm"):
+        with pytest.raises(TaskError, match=r"layer '1': .* got BatchNorm1d, .* replace it with GroupNorm"):
             federation.train()
         assert federation.charges() == []
         assert federation.uploads() == {}
@@ -284,7 +284,7 @@ def test_examples_of_another_form_are_the_tasks_own_failure_before_anything_is_c
 def test_several_steps_of_a_model_that_may_not_be_convex_are_refused_before_anything_is_charged(tmp_path: Path):
     deep = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 4), torch.nn.ReLU(), torch.nn.Linear(4, 3))"
     federation = real(tmp_path, agreed("example", train={"local_epochs": 3}), deep)
-    with pytest.raises(TaskError, match=r"known here for one torch.nn.Linear under cross entropy only"):
+    with pytest.raises(TaskError, match=r"supported only for one torch.nn.Linear with cross entropy"):
         federation.train()
     assert federation.charges() == []
     assert federation.uploads() == {}
@@ -352,7 +352,7 @@ def test_an_example_protected_on_a_device_that_was_not_tried_is_warned_of_by_nam
     monkeypatch.setattr(learn, "unshown", lambda device: unshown("cuda:1"))
     federation = real(tmp_path, agreed("example"))
     federation.train()
-    assert 'on "cuda" it has not been shown that one row leaves the rounding of others alone' in caplog.text
+    assert 'on "cuda" it is not verified that a row' in caplog.text
     assert federation.statement()["unshown_device"] == "cuda"
     parent_rounds.record(federation.parent, keys.Answer("orchard", "alder", 0))
     assert federation.receipt("alder", 0).outcome == "accepted"

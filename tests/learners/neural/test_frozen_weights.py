@@ -78,7 +78,9 @@ def test_a_client_with_another_base_is_refused_by_name_before_it_trains(tmp_path
     first = initial_model(task(tmp_path, encoded()), settings)
     write_data(tmp_path / "own.npz")
     write_task(tmp_path, encoded(1.001))
-    with pytest.raises(TaskError, match=r"freezes other weights than the federation began with: expected SHA-256"):
+    with pytest.raises(
+        TaskError, match=r"freezes different weights than the federation started with: expected SHA-256"
+    ):
         learning(tmp_path, settings)(assigned(settings, first))
 
 
@@ -91,7 +93,7 @@ def test_a_parent_cannot_put_an_encoder_of_its_own_under_the_adapter(tmp_path: P
     write_data(tmp_path / "own.npz")
     write_task(tmp_path, encoded())
     hostile = {name: tensor.numpy() for name, tensor in whole.items()} | honest
-    with pytest.raises(TaskError, match=r"brings other values for 0\.weight, which the task freezes"):
+    with pytest.raises(TaskError, match=r"has different values for 0\.weight, which the task freezes"):
         learning(tmp_path, settings)(assigned(settings, layout.dump(hostile, {})))
 
 
@@ -118,7 +120,7 @@ def test_a_whole_model_starts_a_federation_if_its_frozen_weights_are_the_base(tm
     assert found.keys() == ADAPTER
     assert np.array_equal(found["2.weight"], whole["2.weight"])
     write_task(tmp_path, encoded(2.0))
-    with pytest.raises(TaskError, match=r"for another base: .*task\.py freezes other values of 0\.weight"):
+    with pytest.raises(TaskError, match=r"for another base: .*task\.py freezes different values for 0\.weight"):
         first_model(tmp_path / "task.py", settings, given)
 
 

@@ -172,7 +172,9 @@ def test_more_metrics_than_the_parent_takes_are_told_before_anything_is_charged(
     write_data(tmp_path / "own.npz")
     settings = federation_settings(metrics={"share": "open"})
     first = initial_model(task(tmp_path, f"def metrics(output, target): return {gave}"), settings)
-    with pytest.raises(TaskError, match=rf"metrics\(\) gave {named}, expected .* at most 32, by names of at most 100"):
+    with pytest.raises(
+        TaskError, match=rf"metrics\(\) gave {named}, expected .* at most 32, with names of at most 100"
+    ):
         learning(tmp_path, settings)(assigned(settings, first))
 
 
@@ -213,7 +215,7 @@ def test_a_deployed_client_says_once_before_it_trains_that_it_has_other_rows_tha
     for _ in range(2):
         training(assigned(settings, initial_model(task(tmp_path), settings)))
     (message,) = caplog.messages
-    assert "birch: declared are 50 examples ([[client]], examples), there are 12 to train on" in message
+    assert "birch: 50 examples are declared ([[client]], examples), but there are 12 to train on" in message
 
 
 STANDARDISED = """
@@ -231,7 +233,7 @@ def test_rows_that_lean_on_others_are_refused_when_a_deployed_client_tries_again
     own = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
     training = LocalTraining(own, tmp_path, no_noise, np.random.default_rng(0).random, tells=True)
     for _ in range(2):
-        with pytest.raises(UnsupportedModel, match="one row less"):
+        with pytest.raises(UnsupportedModel, match="removing one row"):
             training(Assignment(own.agreement[0], settings, 0, first, mechanism, UNSAVED))
 
 
@@ -274,7 +276,7 @@ def test_a_deployed_client_protects_no_single_rows_in_a_train_of_the_tasks_own(t
     settings = federation_settings(privacy=PRIVATE | {"unit": "example"})
     first, mechanism = initial_model(task(tmp_path, FREEZING), settings), mechanism_of(settings, "birch")
     agreement = client_settings("birch", settings).agreement[0]
-    with pytest.raises(UnsupportedModel, match="nobody can bound what one row does"):
+    with pytest.raises(UnsupportedModel, match="impossible with a custom train"):
         learning(tmp_path, settings)(Assignment(agreement, settings, 0, first, mechanism, UNSAVED))
 
 
@@ -322,7 +324,7 @@ def loss(output, target):
 
 @pytest.mark.parametrize(
     ("more", "told"),
-    [(SMALL_TABLE, "index out of range"), (SECOND_TABLE, "index out of range"), (LOGITS, "take BCEWithLogitsLoss")],
+    [(SMALL_TABLE, "index out of range"), (SECOND_TABLE, "index out of range"), (LOGITS, "use BCEWithLogitsLoss")],
 )
 def test_mistakes_that_private_training_passes_over_are_told_before_it_begins(tmp_path: Path, more: str, told: str):
     write_task(tmp_path, more)
@@ -356,7 +358,7 @@ def test_weights_that_training_leaves_alone_get_no_noise(tmp_path: Path, unit: s
     ("model", "train", "said"),
     [
         ("torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.BatchNorm1d(3))", {}, "layer '1'.*GroupNorm"),
-        ("torch.nn.Sequential(torch.nn.Linear(2, 3))", {"local_epochs": 2}, "take local_epochs = 1"),
+        ("torch.nn.Sequential(torch.nn.Linear(2, 3))", {"local_epochs": 2}, "set local_epochs = 1"),
     ],
 )
 def test_a_model_that_no_client_would_train_begins_no_federation(
@@ -382,7 +384,9 @@ def test_a_model_that_changed_since_the_federation_began_is_refused_by_name(tmp_
     write_data(tmp_path / "own.npz")
     first = initial_model(task(tmp_path), federation_settings())
     write_task(tmp_path, "def model(): return torch.nn.Linear(2, 4)")
-    with pytest.raises(TaskError, match=r"weight: expected \(3, 2\), model\(\) has \(4, 2\)\n.* begin another"):
+    with pytest.raises(
+        TaskError, match=r"weight: expected \(3, 2\), model\(\) has \(4, 2\)\n.* start a new federation"
+    ):
         learning(tmp_path, federation_settings())(assigned(federation_settings(), first))
 
 

@@ -78,7 +78,9 @@ def rounding(slots: int, dimension: int) -> float:
     """
     found: float = 2.0**-40 + ((slots + 8) ** 2 + dimension) * 2.0**-52
     if found > 1 / 2:
-        raise ValueError(f"slots: expected at most 47 million, got {slots}: float64 rounds off more than an example")
+        raise ValueError(
+            f"slots: expected at most 47 million, got {slots}: float64 rounding would exceed the effect of one example"
+        )
     return found
 
 

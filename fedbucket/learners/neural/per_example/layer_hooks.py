@@ -240,7 +240,7 @@ def find_layers(
             with one_at_a_time(taps):
                 value = loss(output_of(model, leaves, x), y)
         except Exception as error:  # noqa: BLE001 - what fails on a made-up example need not fail on real ones
-            log.info("the model fails on zeros, so gradients are taken the general, slower way: %r", error)
+            log.info("the model fails on zeros, so per-example gradients use the slower general method: %r", error)
             return {}
     used = list(taps.calls) if value.requires_grad else []
     others = torch.autograd.grad(value, [leaves[name] for name in used], allow_unused=True) if used else ()

@@ -14,7 +14,7 @@ from fedbucket.learners.neural.per_example.layer_hooks import Layer
 from fedbucket.learners.neural.per_example.slots import DEFAULT_MICRO_BATCH
 
 _memory_bytes = cache(memory_bytes)
-_ADVICE = "take a smaller micro_batch in client.toml (16, or 1 for one at a time), or more memory; nothing was charged"
+_ADVICE = "set a smaller micro_batch in client.toml (16, or 1 for one at a time), or add memory; nothing was charged"
 _MOST = 1024  # slots that are computed together, unless the client asks for more
 _HELD = 2**20  # elements of these rows and of their layers' outputs: more would leave the cache
 _GRADIENTS = 2**25  # elements of their gradients, should these have to be formed as a whole

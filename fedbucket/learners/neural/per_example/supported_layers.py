@@ -22,8 +22,8 @@ def refuse_batch_statistics(model: nn.Module) -> None:
         running = is_instance_norm(layer) and layer.track_running_stats
         if running or is_batch_norm(layer):
             raise UnsupportedModel(
-                f"layer {name!r}: expected one that treats each example alone, got {type(layer).__name__}, which keeps "
-                "statistics of the whole batch; replace it by GroupNorm"
+                f"layer {name!r}: expected one that treats each example independently, got {type(layer).__name__}, "
+                "which keeps statistics of the whole batch; replace it with GroupNorm"
             )
 
 
@@ -32,11 +32,11 @@ def refuse_unmapped(model: nn.Module) -> None:
     for name, layer in model.named_modules():
         if isinstance(layer, _UNMAPPED):
             raise UnsupportedModel(
-                f"layer {name!r}: expected one whose gradient torch can take example by example, got "
-                f"{type(layer).__name__}; replace it by LSTM"
+                f"layer {name!r}: expected one for which torch can compute per-example gradients, got "
+                f"{type(layer).__name__}; replace it with LSTM"
             )
         if isinstance(layer, nn.RReLU):
-            raise UnsupportedModel(f"layer {name!r}: RReLU {_DRAWS}; replace it by LeakyReLU")
+            raise UnsupportedModel(f"layer {name!r}: RReLU {_DRAWS}; replace it with LeakyReLU")
         if getattr(layer, "max_norm", None) is not None:
             raise UnsupportedModel(f"layer {name!r}: {type(layer).__name__} with max_norm {_SCALES}")
 
@@ -46,13 +46,13 @@ def refuse_uneven_draws(function: Callable[..., Any], args: Sequence[Any], kwarg
     name = getattr(function, "__name__", "")
     if name == "_pack_padded_sequence":
         raise UnsupportedModel(
-            "the model packs its sequences, by which one example's length moves the others: leave them padded, and "
-            "take the outputs that count by a mask"
+            "the model packs its sequences, so one example's length affects the others: keep them padded, and select "
+            "the outputs with a mask"
         )
     if name in _UNEVEN:
-        raise UnsupportedModel(f"the model calls torch's {name.strip('_')}, which {_DRAWS}; take normal or uniform")
+        raise UnsupportedModel(f"the model calls torch's {name.strip('_')}, which {_DRAWS}; use normal or uniform")
     if name == "linalg_lstsq":
-        raise UnsupportedModel(f"the model calls torch's lstsq, which {_MIXES}; take linalg.solve_triangular after qr")
+        raise UnsupportedModel(f"the model calls torch's lstsq, which {_MIXES}; use linalg.solve_triangular after qr")
     if name == "roll" and (args[0] if args else kwargs["input"]).ndim == 0:
         raise UnsupportedModel(f"the model calls torch's roll on a single number, which {_MIXES}; leave it out")
     if name in _EMBEDDINGS and kwargs.get("max_norm", args[3] if len(args) > 3 else None) is not None:
@@ -63,6 +63,6 @@ def refuse_decisions(error: RuntimeError) -> None:
     """Raise UnsupportedModel if a model failed because it decides by what it sees."""
     if "data-dependent control flow" in str(error):
         raise UnsupportedModel(
-            "the model decides by an example's values (`if` on a tensor, or .item()), which torch cannot take example "
-            "by example: write it with torch.where"
+            "the model branches on an example's values (`if` on a tensor, or .item()), for which torch cannot "
+            "compute per-example gradients: write it with torch.where"
         ) from error

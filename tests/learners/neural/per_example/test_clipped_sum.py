@@ -668,13 +668,13 @@ def test_the_model_is_left_as_it_was(generator):
 )
 def test_a_layer_with_batch_statistics_is_refused_by_name(layer):
     model = nn.Sequential(nn.Linear(6, 6), nn.Sequential(nn.ReLU(), layer))
-    with pytest.raises(UnsupportedModel, match=rf"layer '1\.1'.*got {type(layer).__name__}.*replace it by GroupNorm"):
+    with pytest.raises(UnsupportedModel, match=rf"layer '1\.1'.*got {type(layer).__name__}.*replace it with GroupNorm"):
         clipped_gradient_sum(model, functional.cross_entropy, torch.zeros(2, 6), torch.zeros(2).long(), 1.0)
 
 
 @pytest.mark.parametrize("model", [Recurrent(nn.GRU), Recurrent(nn.RNN), nn.Sequential(nn.GRUCell(6, 3))])
 def test_a_recurrent_layer_that_torch_cannot_take_example_by_example_is_refused_by_name(model):
-    with pytest.raises(UnsupportedModel, match=r"layer '(layer|0)': .* got (GRU|RNN|GRUCell); replace it by LSTM"):
+    with pytest.raises(UnsupportedModel, match=r"layer '(layer|0)': .* got (GRU|RNN|GRUCell); replace it with LSTM"):
         clipped_gradient_sum(model, functional.cross_entropy, torch.zeros(2, 6), torch.zeros(2).long(), 1.0)
 
 
@@ -700,7 +700,7 @@ class Deciding(nn.Linear):
 
 
 def test_a_model_that_decides_by_values_is_refused_unless_it_can_do_without(generator):
-    with pytest.raises(UnsupportedModel, match=r"decides by an example's values .*: write it with torch.where"):
+    with pytest.raises(UnsupportedModel, match=r"branches on an example's values .*: write it with torch.where"):
         clipped_gradient_sum(Deciding(6, 3), functional.cross_entropy, *batch(generator), 1.0)
     asking = Deciding(6, 3)
     asking.asks = True
@@ -747,7 +747,7 @@ def test_a_micro_batch_that_cannot_fit_is_refused_before_it_is_tried():
 
 def test_a_micro_batch_for_which_torch_finds_no_memory_is_refused_by_name(generator):
     greedy = uneven(lambda x: x.repeat(2**50, 1).sum())
-    with pytest.raises(UnsupportedModel, match=r"micro_batch: .* do not fit into memory: take a smaller"):
+    with pytest.raises(UnsupportedModel, match=r"micro_batch: .* do not fit into memory: set a smaller"):
         clipped_gradient_sum(greedy, functional.cross_entropy, *batch(generator), 1.0)
 
 
