@@ -4,13 +4,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-Ending = Literal["rounds", "tolerance", "patience", "void", "stopped"]
+Ending = Literal["rounds", "tolerance", "patience", "void", "stopped", "abandoned", "declined", "unapproved"]
+DISCARDING = ("stopped", "abandoned")
+"""The endings that discard the last round."""
 
 REASONS: Mapping[str, str] = {
     "tolerance": "the model changed by less than the agreed tolerance",
     "patience": "the metrics that clients share had stopped improving",
     "void": "three rounds in a row were void",
     "stopped": "the parent stopped it, and the last round was discarded",
+    "abandoned": "too few clients remained for a quorum, and the last round was discarded",
+    "declined": "a client declined it",
+    "unapproved": "too few clients approved it in time",
 }
 """Why a federation ended before all its rounds were done."""
 
@@ -72,14 +77,16 @@ class Outcome:
     @property
     def learned(self) -> bool:
         """Whether any round was averaged; otherwise the last model is the first one."""
-        return len(self.never_averaged) < len(self.clients)
+        return self.rounds > 0 and len(self.never_averaged) < len(self.clients)
 
     @property
     def exit_status(self) -> int:
         """What a command that tells of the run exits with."""
         if self.never_averaged:
             return NOT_AVERAGED
-        return FAILED if self.reason == "void" or not (self.moved and self.measurable and self.fitted) else AS_INTENDED
+        if self.reason in {"void", "abandoned"} or not self.rounds:
+            return FAILED
+        return AS_INTENDED if self.moved and self.measurable and self.fitted else FAILED
 
     @property
     def warning(self) -> str | None:
@@ -88,6 +95,8 @@ class Outcome:
 
     def _faults(self) -> Iterator[str]:
         """Yield what is wrong with the last model of a run in which anybody was averaged."""
+        if not self.rounds:
+            yield "The study did not start, so there is no model and no budget was spent."
         if not self.learned:
             return
         if not self.fitted:
@@ -111,7 +120,7 @@ class Outcome:
         for client, last in self.never_averaged.items():
             causes.setdefault(last, []).append(client)
         told = "; ".join(f"{_named(clients)}: {_cause(last)}" for last, clients in causes.items())
-        if self.reason == "stopped" and self.rounds == 1:
+        if self.reason in DISCARDING and self.rounds == 1:
             told = "It was stopped in its first round"
         if not self.learned:
             return f"No round was averaged, so nothing was learned: the last model is the first one. {told}."
@@ -120,6 +129,8 @@ class Outcome:
 
 def ending(rounds: int, reason: str) -> str:
     """Return after how many rounds it ended and, unless those were all that it had, why."""
+    if not rounds:
+        return f"ended before its first round: {'the parent stopped it' if reason == 'stopped' else REASONS[reason]}"
     of = f"{rounds} round{'s' * (rounds != 1)}"
     return f"finished after {of}" if reason == "rounds" else f"stopped after {of}: {REASONS.get(reason, reason)}"
 

@@ -32,21 +32,59 @@ any store.
     anywhere             PREFIX/probe-.NAME.unmask.json
 
 The last are probes, by which `fedbucket doctor` tries what works. `parse` knows none of them, so that no step does.
+
+A study of a consortium is a federation with the name CONSORTIUM.STUDY. Its keys start with the consortium, and the
+study comes below the prefix on which permissions are granted, so that one grant covers all studies:
+
+    parent bucket        cardio/public/readmission/models/000007.safetensors
+                         cardio/updates/hospital-a/readmission/000007.safetensors
+                         cardio/rounds/readmission/000007/cohort.json
+    client bucket        cardio/inbox/readmission/000007.json
 """
 
 import re
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cache, lru_cache
 from string import Formatter
 from typing import Any, ClassVar, get_args
 
 IDENTIFIER = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
-FEDERATION = rf"(?!ledger(?:/|\Z)){IDENTIFIER}"  # or else a ledger's entry could be mistaken for a federation's object
-ACCOUNT = rf"{IDENTIFIER}(?:\.masks)?"  # of a data set, or of a federation's masks where nobody adds noise
+FEDERATION = (
+    rf"(?!ledger(?:[/.]|\Z)){IDENTIFIER}"  # or else a ledger's entry could be mistaken for a federation's object
+)
+FEDERATION_OR_STUDY = rf"{FEDERATION}(?:\.{IDENTIFIER})?"
+ACCOUNT = (
+    rf"{IDENTIFIER}(?:(?:\.{IDENTIFIER})?\.masks)?"  # of a data set, or of a federation's masks where nobody adds noise
+)
 MAX_ROUND = 999_999
 MAX_NUMBER = 9999  # of attempts and checkpoints
 LEDGERS = "ledger/"
 _ANSWERS = {False: "safetensors", True: "withdrawn.json"}
+
+
+def study_name(consortium: str, study: str) -> str:
+    """Return the federation name of a consortium's study."""
+    return f"{consortium}.{study}"
+
+
+def consortium_of(federation: str) -> str | None:
+    """Return the consortium of a study; None for a stand-alone federation."""
+    consortium, dot, _ = federation.partition(".")
+    return consortium if dot else None
+
+
+@cache
+def _study_pattern(pattern: str) -> str:
+    """Return the pattern that a federation's key has in a consortium."""
+    if pattern == "{federation}/agreed.json":
+        return "{consortium}/agreed/{study}.json"
+    return re.sub(r"^\{federation\}/(updates/\{client\}|\w+)/", r"{consortium}/\1/{study}/", pattern)
+
+
+def _resolve(pattern: str, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Return the pattern and the fields that format a key, of a stand-alone federation or of a study."""
+    consortium, dot, study = fields.get("federation", "").partition(".")
+    return (_study_pattern(pattern), fields | {"consortium": consortium, "study": study}) if dot else (pattern, fields)
 
 
 class _Key:
@@ -56,13 +94,15 @@ class _Key:
         fields = vars(self)
         if "withdrawn" in fields:
             fields = fields | {"withdrawn": _ANSWERS[fields["withdrawn"]]}
-        return self.pattern.format(**fields)
+        pattern, fields = _resolve(self.pattern, fields)
+        return pattern.format(**fields)
 
     @classmethod
     def prefix(cls, **fields: str | int) -> str:
         """Return the beginning that all keys of this kind with these first fields share: up to the field after them."""
-        after = next(name for _, name, _, _ in Formatter().parse(cls.pattern) if name and name not in fields)
-        return cls.pattern.partition("{" + after)[0].format(**fields)
+        pattern, fields = _resolve(cls.pattern, fields)
+        after = next(name for _, name, _, _ in Formatter().parse(pattern) if name and name not in fields)
+        return pattern.partition("{" + after)[0].format(**fields)
 
 
 @dataclass(frozen=True, order=True)
@@ -274,6 +314,120 @@ class LedgerEntry(_Key):
     number: int
 
 
+@dataclass(frozen=True, order=True)
+class Members(_Key):
+    """The `number`-th member list of a consortium, from 0. The newest one applies to new studies."""
+
+    pattern = "{consortium}/public/members.{number:06d}.json"
+    consortium: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class Proposal(_Key):
+    """A study is published and waits for approvals. Listing these objects finds all studies."""
+
+    pattern = "{consortium}/public/study.{study}.json"
+    consortium: str
+    study: str
+
+    @property
+    def federation(self) -> str:
+        """The study's federation name."""
+        return study_name(self.consortium, self.study)
+
+
+@dataclass(frozen=True, order=True)
+class InitialModel(_Key):
+    """The weights that become a study's global model 0 when its clients are ready."""
+
+    pattern = "{federation}/public/initial.safetensors"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Opening(_Key):
+    """Whether a study started, with the signed decisions of its clients."""
+
+    pattern = "{federation}/public/opening.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Decision(_Key):
+    """A client's signed answer to a proposal: ready, or a fixed code."""
+
+    pattern = "{federation}/updates/{client}/study.decision.json"
+    federation: str
+    client: str
+
+
+@dataclass(frozen=True, order=True)
+class Departure(_Key):
+    """A client that was ready takes no further part in a study."""
+
+    pattern = "{federation}/updates/{client}/study.departure.json"
+    federation: str
+    client: str
+
+
+@dataclass(frozen=True, order=True)
+class Approval(_Key):
+    """In a client's approval store: a person's decision on a study."""
+
+    pattern = "{federation}/approvals/approval.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Revocation(_Key):
+    """In a client's approval store: a person has withdrawn the approval."""
+
+    pattern = "{federation}/approvals/revocation.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class KeptDecision(_Key):
+    """In private state: the bytes of a `Decision`, kept before they are uploaded."""
+
+    pattern = "{federation}/decisions/decision.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Closed(_Key):
+    """In private state: the study has ended, its masking key is deleted and its reservation is released."""
+
+    pattern = "{federation}/decisions/closed.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class MaskingKey(_Key):
+    """In a client's key store: its private key for the secure aggregation of one study."""
+
+    pattern = "{federation}/keys/masking.key"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class SigningKey(_Key):
+    """In private state: the private key with which a member signs its decisions."""
+
+    pattern = "{consortium}/signing.key"
+    consortium: str
+
+
+@dataclass(frozen=True, order=True)
+class Installed(_Key):
+    """In private state: the `number`-th record of the tasks that a member's deployment can run."""
+
+    pattern = "{consortium}/installed/{number:06d}.json"
+    consortium: str
+    number: int
+
+
 Key = (
     Settings
     | Model
@@ -297,17 +451,30 @@ Key = (
     | Attempt
     | Checkpoint
     | LedgerEntry
+    | Members
+    | Proposal
+    | InitialModel
+    | Opening
+    | Decision
+    | Departure
+    | Approval
+    | Revocation
+    | KeptDecision
+    | Closed
+    | MaskingKey
+    | SigningKey
+    | Installed
 )
 
 
 def everything(federation: str) -> str:
-    """The prefix of all that a bucket holds of a federation."""
-    return f"{federation}/"
+    """The prefix of all that a bucket holds of a federation; for a study, of its whole consortium."""
+    return f"{consortium_of(federation) or federation}/"
 
 
 def public(federation: str) -> str:
     """The prefix of what every client may read."""
-    return f"{federation}/public/"
+    return str(Settings(federation)).removesuffix("federation.json")
 
 
 def models(federation: str) -> str:
@@ -321,7 +488,7 @@ def updates(federation: str, client: str) -> str:
 
 
 def all_updates(federation: str) -> str:
-    """The prefix of all answers of all clients."""
+    """The prefix of all answers of all clients; for a study, to all studies of its consortium."""
     return Answer.prefix(federation=federation)
 
 
@@ -397,7 +564,13 @@ def asked(key: str) -> str | None:
     return found["name"] if found else None
 
 
-_NAMES = {"federation": FEDERATION, "client": IDENTIFIER, "dataset": ACCOUNT}
+_NAMES = {
+    "federation": FEDERATION,
+    "client": IDENTIFIER,
+    "dataset": ACCOUNT,
+    "consortium": FEDERATION,
+    "study": IDENTIFIER,
+}
 _ASKING = re.compile(
     rf"(?:{FEDERATION}/(?:public/models|inbox)/)?probe-\.(?P<name>[0-9a-f]{{12}})\.unmask\.json", re.ASCII
 )
@@ -422,6 +595,9 @@ def _value(name: str, text: str) -> Any:
 
 
 _GRAMMAR: list[tuple[re.Pattern[str], type[Key]]] = [(_expression(kind.pattern), kind) for kind in get_args(Key)]
+_STUDY_GRAMMAR: list[tuple[re.Pattern[str], type[Key]]] = [
+    (_expression(_study_pattern(kind.pattern)), kind) for kind in get_args(Key) if "{federation}" in kind.pattern
+]
 
 
 @lru_cache(maxsize=2**14)  # with a thousand clients, the names of a round's receipts and models come up again and again
@@ -430,4 +606,9 @@ def parse(key: str) -> Key | None:
     for expression, kind in _GRAMMAR:
         if match := expression.fullmatch(key):
             return kind(**{name: _value(name, text) for name, text in match.groupdict().items()})
+    for expression, kind in _STUDY_GRAMMAR:
+        if match := expression.fullmatch(key):
+            fields = {name: _value(name, text) for name, text in match.groupdict().items()}
+            fields["federation"] = study_name(fields.pop("consortium"), fields.pop("study"))
+            return kind(**fields)
     return None

@@ -4,6 +4,7 @@ from collections.abc import Container
 from functools import lru_cache
 
 from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import list_studies, read_opening
 from fedbucket.exchange.documents import find, sha256
 from fedbucket.exchange.records import Rejection, RejectionCode
 from fedbucket.exchange.settings import FederationSettings
@@ -28,10 +29,27 @@ def _parsed(data: bytes, source: str) -> FederationSettings:
     return FederationSettings.from_bytes(data, source)
 
 
+def list_federations(store: Store) -> list[str]:
+    """Return the names of a parent bucket's stand-alone federations and of its consortiums' studies."""
+    return [
+        name
+        for folder in store.folders()
+        for name in ([folder] if exists(store, str(keys.Settings(folder))) else list_studies(store, folder))
+    ]
+
+
+def starting_clients(store: Store, settings: FederationSettings) -> list[str]:
+    """Return the clients with which the run started, sorted: the roster, without those that did not approve a study."""
+    if settings.study is None or settings.secure_aggregation is not None:
+        return settings.roster
+    return [client for client in settings.roster if client in read_opening(store, settings.name).ready]
+
+
 def newest_model(store: Store, federation: str) -> int | None:
     """Return the number of the newest global model; None before the first."""
     found = [keys.parse(info.key) for info in store.list(keys.models(federation))]
-    return max((key.round for key in found if isinstance(key, keys.Model)), default=None)
+    own = (key for key in found if isinstance(key, keys.Model) and key.federation == federation)
+    return max((key.round for key in own), default=None)
 
 
 def open_model(store: Store, federation: str, round_: int, alike: Alike | None = None) -> WeightFile:
@@ -46,12 +64,13 @@ def participants(store: Store, settings: FederationSettings, round_: int) -> lis
     and for round 0 that of the settings: anybody can find out who is asked, as soon as the round before has opened.
     `before` is the parent's word; `fedbucket verify` holds it against the model.
     """
+    clients = starting_clients(store, settings)
     if (sample := settings.round.sample) is None:
-        return settings.roster
+        return clients
     model = open_model(store, settings.name, round_)
     before = model.layout.metadata.get(BEFORE, "") if round_ else settings.sha256  # no model 0 may choose its clients
     seed = f"{before}/{round_}"
-    return list(_drawn(tuple(client for client in settings.roster if client not in disputed(model)), sample, seed))
+    return list(_drawn(tuple(client for client in clients if client not in disputed(model)), sample, seed))
 
 
 @lru_cache(maxsize=16)  # each client of a round asks
@@ -68,6 +87,11 @@ def disputed(model: WeightFile) -> list[str]:
 def is_stopped(store: Store, federation: str) -> bool:
     """Return whether the parent has requested a stop; the final model may not exist yet."""
     return exists(store, str(keys.Stop(federation)))
+
+
+def masking_context(store: Store, settings: FederationSettings) -> str:
+    """Return the digest that masks are bound to. It covers the settings and every client's public key."""
+    return read_opening(store, settings.name).masking_context if settings.study else settings.sha256
 
 
 def read_rejections(store: Store, federation: str, client: str, skip: Container[int] = ()) -> dict[int, RejectionCode]:

@@ -8,7 +8,7 @@ from pydantic import Base64Bytes, Field
 from fedbucket.exchange.documents import Document, Message
 from fedbucket.exchange.endings import Ending
 from fedbucket.exchange.keys import MAX_ROUND
-from fedbucket.exchange.settings import Count, Identifier, Sha256
+from fedbucket.exchange.settings import Count, FederationName, Identifier, Sha256
 from fedbucket.exchange.settings.fields import absent_unless_used
 
 RoundNumber = Annotated[int, Field(ge=0, le=MAX_ROUND)]
@@ -51,7 +51,7 @@ class Ticket(Message):
             CODE); None in the first round.
     """
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     model: str
     sha256: Sha256
@@ -62,7 +62,7 @@ class Ticket(Message):
 class Withdrawal(Document):
     """`updates/C/R.withdrawn.json`: the client takes no part in this round."""
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     client: Identifier
 
@@ -94,7 +94,7 @@ class StoredUpdate(Document):
 class Receipt(Document):
     """`rounds/R/receipts/C.json`: the parent's decision on one client's answer. The first stands."""
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     client: Identifier
     outcome: Literal["accepted", "rejected", "withdrawn"]
@@ -112,9 +112,10 @@ class Cohort(Document):
         rejected: client → code. With `withdrawn` and `absent`, how the round ended for everybody else.
         frozen_by: the id of the event that froze it.
         stopped: True if a stop request discarded the round, which is then void and the last.
+        abandoned: True if the aggregator made that request, since too few clients of a study remained.
     """
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     members: tuple[StoredUpdate, ...]
     void: bool
@@ -123,19 +124,25 @@ class Cohort(Document):
     absent: tuple[Identifier, ...]
     frozen_by: str
     stopped: bool | None = Field(None, exclude_if=absent_unless_used)
+    abandoned: bool | None = Field(None, exclude_if=absent_unless_used)
 
 
 class Stop(Message):
-    """`public/stop.json`: the parent ends the run early."""
+    """`public/stop.json`: the parent ends the run early.
 
-    federation: Identifier
+    Attributes:
+        missing: the clients that withdrew or stayed away, if the aggregator ends a study that cannot continue.
+    """
+
+    federation: FederationName
     settings_sha256: Sha256
+    missing: tuple[Identifier, ...] | None = Field(None, exclude_if=absent_unless_used)
 
 
 class Rejection(Message):
     """`public/rejections/C/R.json`: why an update was rejected. All clients can read it, so it holds no detail."""
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     client: Identifier
     code: RejectionCode
@@ -144,7 +151,7 @@ class Rejection(Message):
 class UnmaskTicket(Message):
     """`inbox/R.unmask.json`: a cohort is frozen, and its masks are to be removed."""
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     request: str
 
@@ -171,7 +178,7 @@ class UnmaskRequest(Message):
         members: sorted by client.
     """
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     client: Identifier
     model_sha256: Sha256
@@ -198,7 +205,7 @@ class UnmaskAnswer(Message):
         shares: by member; None where what the member dealt does not open, or is not what it committed itself to.
     """
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     client: Identifier
     cohort_sha256: Sha256
@@ -221,7 +228,7 @@ class Outcome(Document):
         frozen_by: the id of the event that decided it.
     """
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     answers: dict[Identifier, Sha256]
     secrets: dict[Identifier, Shares]
@@ -256,7 +263,7 @@ class Summary(Document):
         finished: why the run ends with the model that this round made; None while it goes on.
     """
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     averaged: tuple[Identifier, ...]
     left_out: tuple[Identifier, ...] = ()
@@ -300,7 +307,7 @@ class Pruned(Document):
         removed: sorted by key.
     """
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     removed: tuple[RemovedUpdate, ...]
 
@@ -308,7 +315,7 @@ class Pruned(Document):
 class Finished(Message):
     """`public/finished.json`: the run is over."""
 
-    federation: Identifier
+    federation: FederationName
     round: RoundNumber
     """The number of the final model."""
     model: str

@@ -11,7 +11,9 @@ from fedbucket.exchange.keys import Key
 from fedbucket.exchange.stores.protocol import is_key
 
 identifiers = st.from_regex(rf"\A{keys.IDENTIFIER}\Z").filter(str.isascii)
-federations = identifiers.filter(lambda name: name != "ledger")
+folders = identifiers.filter(lambda name: name != "ledger")
+awkward = st.sampled_from(["models", "requests", "rejections", "receipts", "public", "000007", "study", "masks"])
+federations = folders | st.builds(keys.study_name, folders, identifiers | awkward)
 rounds = st.integers(0, keys.MAX_ROUND)
 withdrawn = st.booleans()
 
@@ -38,6 +40,24 @@ KINDS: dict[type[Key], st.SearchStrategy[Key]] = {
     keys.Attempt: st.builds(keys.Attempt, federations, rounds, st.integers(0, 9999)),
     keys.Checkpoint: st.builds(keys.Checkpoint, federations, rounds, st.integers(0, 9999)),
     keys.LedgerEntry: st.builds(keys.LedgerEntry, identifiers, rounds),
+    keys.Members: st.builds(keys.Members, folders, rounds),
+    keys.Installed: st.builds(keys.Installed, folders, rounds),
+    keys.SigningKey: st.builds(keys.SigningKey, folders),
+    keys.Proposal: st.builds(keys.Proposal, folders, identifiers),
+    keys.Decision: st.builds(keys.Decision, federations, identifiers),
+    keys.Departure: st.builds(keys.Departure, federations, identifiers),
+    **{
+        kind: st.builds(kind, federations)
+        for kind in (
+            keys.InitialModel,
+            keys.Opening,
+            keys.Approval,
+            keys.Revocation,
+            keys.KeptDecision,
+            keys.Closed,
+            keys.MaskingKey,
+        )
+    },
 }
 any_key = st.one_of(*KINDS.values())
 
@@ -66,6 +86,24 @@ EXAMPLES = {
     "readmission/attempts/000007/0003.json": keys.Attempt("readmission", 7, 3),
     "readmission/checkpoints/000007/0003.safetensors": keys.Checkpoint("readmission", 7, 3),
     "ledger/admissions-2024/000012.json": keys.LedgerEntry("admissions-2024", 12),
+    "cardio/public/readmission/models/000007.safetensors": keys.Model("cardio.readmission", 7),
+    "cardio/updates/hospital-a/readmission/000007.safetensors": keys.Answer("cardio.readmission", "hospital-a", 7),
+    "cardio/rounds/readmission/000007/cohort.json": keys.Cohort("cardio.readmission", 7),
+    "cardio/inbox/readmission/000007.json": keys.Ticket("cardio.readmission", 7),
+    "cardio/agreed/readmission.json": keys.Agreed("cardio.readmission"),
+    "cardio/public/members.000012.json": keys.Members("cardio", 12),
+    "cardio/public/study.readmission.json": keys.Proposal("cardio", "readmission"),
+    "cardio/public/readmission/initial.safetensors": keys.InitialModel("cardio.readmission"),
+    "cardio/public/readmission/opening.json": keys.Opening("cardio.readmission"),
+    "cardio/updates/hospital-a/readmission/study.decision.json": keys.Decision("cardio.readmission", "hospital-a"),
+    "cardio/updates/hospital-a/readmission/study.departure.json": keys.Departure("cardio.readmission", "hospital-a"),
+    "cardio/approvals/readmission/approval.json": keys.Approval("cardio.readmission"),
+    "cardio/approvals/readmission/revocation.json": keys.Revocation("cardio.readmission"),
+    "cardio/decisions/readmission/decision.json": keys.KeptDecision("cardio.readmission"),
+    "cardio/decisions/readmission/closed.json": keys.Closed("cardio.readmission"),
+    "cardio/keys/readmission/masking.key": keys.MaskingKey("cardio.readmission"),
+    "cardio/signing.key": keys.SigningKey("cardio"),
+    "cardio/installed/000012.json": keys.Installed("cardio", 12),
 }
 
 
@@ -135,7 +173,8 @@ def test_what_is_no_identifier_makes_no_key(name: str) -> None:
         f"{name}/public/federation.json",
         f"{name}/rounds/000007/cohort.json",
         f"{name}/inbox/000007.json",
-        f"f/updates/{name}/000007.safetensors",
+        f"f/updates/{name}/study/000007.safetensors",
+        f"f/updates/client/{name}/000007.safetensors",
         f"f/rounds/000007/receipts/{name}.json",
         f"ledger/{name}/000012.json",
     ):
@@ -172,7 +211,7 @@ def test_a_key_with_anything_more_or_less_is_none(text: str) -> None:
         "x/" + text,
         text + ".json", text + ".tmp", text + "\0", text.upper(), text.capitalize(), text.replace("/", "//", 1),
         text.replace("/", "/./", 1), text.replace("/", "/../", 1), text.replace("/", "\\"), text.replace(".", "_"),
-        text.replace(".", "x"), text.replace(".json", ".JSON").replace(".safetensors", ".Safetensors"),
+        text.replace(".", "x"), text[:-1] + text[-1].upper(),
         text.replace("/", "\u2215"), text.replace("/", "%2F"), text[:-1], text.partition("/")[2],
     ):  # fmt: skip
         assert keys.parse(changed) is None, changed

@@ -22,7 +22,8 @@ class Binding:
     """One round of one federation.
 
     Attributes:
-        settings_sha256: covers the roster, and with it all public keys.
+        settings_sha256: covers the roster, and with it all public keys. For a consortium's study it is
+            `Opening.masking_context`.
         model_sha256: of the global model that the round starts from.
     """
 

@@ -4,7 +4,7 @@
 every default written out: immutable, known by the SHA-256 of its bytes. `client.toml` never leaves its organisation.
 """
 
-from fedbucket.exchange.settings.client import Agreement, Budget, ClientSettings
+from fedbucket.exchange.settings.client import Agreement, Budget, ClientSettings, Membership
 from fedbucket.exchange.settings.differences import by_path, differences
 from fedbucket.exchange.settings.federation import (
     MAX_ROUNDS,
@@ -57,6 +57,7 @@ from fedbucket.exchange.settings.strategy import (
     StrategySettings,
     TrimmedMean,
 )
+from fedbucket.exchange.settings.study import StudySettings
 from fedbucket.exchange.settings.table import Category, Date, Numeric, Table
 from fedbucket.exchange.settings.train import TrainSettings
 
@@ -86,6 +87,7 @@ __all__ = [
     "Identifier",
     "Identity",
     "Median",
+    "Membership",
     "MetricsSettings",
     "MultiKrum",
     "NoPrivacy",
@@ -102,6 +104,7 @@ __all__ = [
     "StoreUrl",
     "Strategy",
     "StrategySettings",
+    "StudySettings",
     "Table",
     "TrainSettings",
     "TrimmedMean",

@@ -7,7 +7,9 @@ from pydantic import Field, model_validator
 
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.guarantee import in_words
+from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.settings.fields import (
+    ConsortiumName,
     Count,
     FederationName,
     Identifier,
@@ -63,6 +65,18 @@ class Agreement(Document):
     share_metrics: bool = False
 
 
+class Membership(Document):
+    """An organisation's membership of a consortium. `fedbucket join` writes it."""
+
+    name: ConsortiumName
+    id: Sha256
+    """The consortium's random id, from the invitation."""
+    parent: StoreUrl
+    """The parent bucket."""
+    relayed: bool = False
+    """Whether only the deployed functions can read the parent bucket. Commands then read the functions' copies."""
+
+
 class ClientSettings(Document):
     """One organisation's own settings."""
 
@@ -90,6 +104,11 @@ class ClientSettings(Document):
     file: FileFormat | None = Field(None, exclude_if=absent_unless_used)
     """How the site's table is written."""
     agreement: tuple[Agreement, ...] = ()
+    consortium: tuple[Membership, ...] = Field((), exclude_if=lambda memberships: not memberships)
+    approvals: StoreUrl | None = Field(None, exclude_if=absent_unless_used)
+    """The bucket in which people approve studies. Functions may only read it."""
+    masking_keys: StoreUrl | None = Field(None, exclude_if=absent_unless_used)
+    """The bucket for the masking keys of studies, without versions, retention or backups."""
     identity: tuple[Identity, ...] = ()
     """Who the client's functions are in another cloud, for the parent's bucket there."""
 
@@ -98,7 +117,15 @@ class ClientSettings(Document):
         names = Counter(agreement.federation for agreement in self.agreement)
         if twice := [name for name, count in names.items() if count > 1]:
             raise ValueError(f"agreement: expected one per federation, got several for {', '.join(twice)}")
+        if len({membership.name for membership in self.consortium}) < len(self.consortium):
+            raise ValueError("consortium: expected every name once")
+        if studies := [name for name in names if consortium_of(name)]:
+            raise ValueError(f"agreement: {studies[0]} is a study of a consortium: use `fedbucket approve` instead")
         return self
+
+    def membership_of(self, consortium: str | None) -> Membership | None:
+        """Return the membership of `consortium`; None if the client has not joined it."""
+        return next((membership for membership in self.consortium if membership.name == consortium), None)
 
     def agreement_on(self, federation: str) -> Agreement | None:
         """Return what was agreed for `federation`, None if nothing was."""

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, PrivateAttr, model_validator
 
 from fedbucket.exchange.documents import Document, Message, sha256
+from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.settings.fields import (
     Count,
     FederationName,
@@ -22,6 +23,7 @@ from fedbucket.exchange.settings.fields import (
 from fedbucket.exchange.settings.privacy import Guarantee, Privacy
 from fedbucket.exchange.settings.secure_aggregation import SecureAggregation
 from fedbucket.exchange.settings.strategy import FedAvg, Strategy
+from fedbucket.exchange.settings.study import StudySettings
 from fedbucket.exchange.settings.table import SUM_MODELS, Table
 from fedbucket.exchange.settings.train import TrainSettings
 
@@ -96,6 +98,7 @@ class FederationSettings(Message):
     metrics: MetricsSettings = MetricsSettings()
     secure_aggregation: SecureAggregation | None = Field(None, exclude_if=absent_unless_used)
     table: Table | None = Field(None, exclude_if=absent_unless_used)
+    study: StudySettings | None = Field(None, exclude_if=absent_unless_used)
     client: Annotated[tuple[ClientEntry, ...], Field(min_length=1)]
 
     _published: bytes = PrivateAttr()
@@ -120,6 +123,7 @@ class FederationSettings(Message):
                 f"round.sample: expected from {quorum}, the quorum, to {len(self.client)}, the number of clients, got "
                 f"{sample}"
             )
+        yield from _unfit_study(self)
         if message := _unfit_person(self):
             yield message
             return
@@ -164,6 +168,11 @@ class FederationSettings(Message):
     def total_rounds(self) -> int:
         """How many rounds the federation has, including those that learn ranges or evaluate the model."""
         return self.rounds + (self.table.extra_rounds if self.table else 0)
+
+    @property
+    def longest_wait(self) -> int:
+        """Seconds after which a round without a quorum is void."""
+        return max(2 * self.round.deadline, self.study.wait if self.study else 0)
 
     @cached_property
     def _entries(self) -> dict[str, ClientEntry]:
@@ -232,6 +241,22 @@ def with_unused_training(content: Mapping[str, Any]) -> Mapping[str, Any]:
     return content
 
 
+def _unfit_study(settings: "FederationSettings") -> Iterator[str]:
+    """Yield what does not fit a consortium's study, or a stand-alone federation."""
+    if settings.study is None:
+        if consortium_of(settings.name):
+            yield f"name: expected no dot, which only the study of a consortium has, got {settings.name!r}"
+        return
+    if not consortium_of(settings.name):
+        yield f"name: expected CONSORTIUM.STUDY with a [study] section, got {settings.name!r}"
+    if any(entry.key for entry in settings.client):
+        yield "client.key: the members of a consortium create their keys for each study: leave it out"
+    if settings.uses_sums and settings.study.task_sha256:
+        yield "study.task_sha256: this table model is built in and runs no task code: leave it out"
+    if settings.table is None and not settings.study.task_sha256:
+        yield "study.task_sha256: is missing: a study without a [table] needs a task"
+
+
 def _unfit_person(settings: "FederationSettings") -> str | None:
     """Return why a person cannot be the unit of this federation; None if it can, or is not."""
     if settings.guarantee is None or settings.guarantee.unit != "person":
@@ -295,7 +320,7 @@ def _unfit_masks(settings: "FederationSettings") -> Iterator[str]:
         if any(keys.values()):
             yield "client.key: needs [secure_aggregation], which is missing"
         return
-    if missing := sorted(client for client, key in keys.items() if key is None):
+    if settings.study is None and (missing := sorted(client for client, key in keys.items() if key is None)):
         yield f"client.key: is missing for {', '.join(missing)}: each runs `fedbucket keygen` and sends the line"
     if twice := [client for client, key in keys.items() if key and list(keys.values()).count(key) > 1]:
         yield f"client.key: expected a different key for each client, got the same one for {', '.join(twice)}"

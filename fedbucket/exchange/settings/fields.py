@@ -5,7 +5,7 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
-from fedbucket.exchange.keys import ACCOUNT, FEDERATION, IDENTIFIER
+from fedbucket.exchange.keys import ACCOUNT, FEDERATION, FEDERATION_OR_STUDY, IDENTIFIER
 from fedbucket.exchange.stores import urls
 from fedbucket.exchange.visible import is_visible
 
@@ -56,9 +56,10 @@ def absent_unless_used(value: Any) -> bool:
 
 
 Identifier = Annotated[str, _matching(IDENTIFIER, "1 to 63 lower-case letters, digits and inner hyphens")]
-FederationName = Annotated[
-    str, _matching(FEDERATION, "1 to 63 lower-case letters, digits and inner hyphens, and not 'ledger'")
-]
+_NAME = "1 to 63 lower-case letters, digits and inner hyphens, and not 'ledger'"
+ConsortiumName = Annotated[str, _matching(FEDERATION, _NAME)]
+FederationName = Annotated[str, _matching(FEDERATION_OR_STUDY, _NAME)]
+VerifyingKey = Annotated[str, _matching("ed25519:[0-9a-f]{64}", "ed25519: and 64 hexadecimal digits")]
 AccountName = Annotated[str, _matching(ACCOUNT, "the name of a data set, or a federation's followed by .masks")]
 Sha256 = Annotated[str, _matching("[0-9a-f]{64}", "a SHA-256: 64 hexadecimal digits")]
 StoreUrl = Annotated[
