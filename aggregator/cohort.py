@@ -3,7 +3,8 @@
 A round closes when a quorum is accepted and either every client that was asked has answered or the deadline has
 passed.
 A round is void when the accepted and the missing answers together can no longer reach the quorum, or when twice the
-deadline has passed without a quorum. Until then the round stays open. It never stays open for ever.
+deadline has passed without a quorum. Until then the round stays open. It never stays open for ever. In a
+consortium's study, the limit is `study.wait` instead of twice the deadline.
 """
 
 from collections.abc import Mapping, Sequence
@@ -32,7 +33,7 @@ def close(
     absent = [client for client in asked if client not in receipts]
     quorum, deadline = settings.round.quorum, settings.round.deadline
     has_quorum = len(accepted) >= quorum
-    void = len(accepted) + len(absent) < quorum or (not has_quorum and age >= 2 * deadline)
+    void = len(accepted) + len(absent) < quorum or (not has_quorum and age >= settings.longest_wait)
     if not void and not (has_quorum and (not absent or age >= deadline)):
         return None
     members = [] if void else [receipts[client].update for client in accepted]
@@ -49,9 +50,14 @@ def close(
 
 
 def discard(
-    settings: FederationSettings, round_: int, asked: Sequence[str], receipts: Mapping[str, Receipt], frozen_by: str
+    settings: FederationSettings,
+    round_: int,
+    asked: Sequence[str],
+    receipts: Mapping[str, Receipt],
+    frozen_by: str,
+    abandoned: bool = False,
 ) -> Cohort:
     """Return the void cohort that ends a stopped federation; the arguments are those of `close`."""
-    closed = close(settings, round_, asked, receipts, 2 * settings.round.deadline, frozen_by)
-    assert closed is not None, "every round closes at twice its deadline"
-    return closed.model_copy(update={"members": (), "void": True, "stopped": True})
+    closed = close(settings, round_, asked, receipts, settings.longest_wait, frozen_by)
+    assert closed is not None, "every round closes after the longest wait"
+    return closed.model_copy(update={"members": (), "void": True, "stopped": True, "abandoned": abandoned or None})

@@ -10,6 +10,7 @@ from math import isclose
 from fedbucket.aggregator.cohort import close, discard
 from fedbucket.aggregator.next_model import finished_by, read_pruned
 from fedbucket.aggregator.receipts import examine
+from fedbucket.aggregator.studies import has_departed
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import find
 from fedbucket.exchange.public import disputed, final_reason, is_stopped, newest_model, open_model, participants
@@ -46,8 +47,8 @@ def _recompute_cohort(
     settings: FederationSettings, cohort: Cohort, asked: list[str], receipts: dict[str, Receipt]
 ) -> Cohort | None:
     if cohort.stopped:
-        return discard(settings, cohort.round, asked, receipts, cohort.frozen_by)
-    return close(settings, cohort.round, asked, receipts, 2 * settings.round.deadline, cohort.frozen_by)
+        return discard(settings, cohort.round, asked, receipts, cohort.frozen_by, bool(cohort.abandoned))
+    return close(settings, cohort.round, asked, receipts, settings.longest_wait, cohort.frozen_by)
 
 
 def objection_to_the_end(store: Store, settings: FederationSettings) -> str | None:
@@ -81,6 +82,8 @@ def _misjudged(
     model, record = open_model(store, settings.name, cohort.round), read_pruned(store, settings.name, cohort.round)
     removed = {each.key for each in record.removed} if record else set()
     for client, receipt in receipts.items():
+        if receipt.outcome == "withdrawn" and settings.study and has_departed(store, settings.name, client):
+            continue
         update, withdrawal = (
             keys.Answer(settings.name, client, cohort.round, withdrawn) for withdrawn in (False, True)
         )

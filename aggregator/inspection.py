@@ -8,7 +8,7 @@ from typing import Literal
 from fedbucket.aggregator.hindsight import objection_to_the_end, objections
 from fedbucket.aggregator.next_model import compute, is_result, open_member, open_state, read_pruned, read_summary
 from fedbucket.exchange import keys
-from fedbucket.exchange.endings import VOID_REASONS, Outcome
+from fedbucket.exchange.endings import DISCARDING, VOID_REASONS, Outcome
 from fedbucket.exchange.errors import CohortUnreadable, FedbucketError, NotFound, Refused
 from fedbucket.exchange.public import final_reason, is_stopped, newest_model, open_model, participants, read_settings
 from fedbucket.exchange.records import Cohort, Receipt, RemovedUpdate
@@ -102,7 +102,7 @@ def status(store: Store, federation: str) -> Status:
         finished,
         answers,
         outcome(store, settings, newest, finished) if finished else None,
-        VOID_REASONS[before.void_because] if before and before.void_because and finished != "stopped" else None,
+        VOID_REASONS[before.void_because] if before and before.void_because and finished not in DISCARDING else None,
         stopping=not finished and is_stopped(store, federation),
     )
 
@@ -124,7 +124,7 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
             left -= set(summary.averaged)
             asked = missing.keys() | participants(store, settings, round_)
             missing = {client: missing.get(client) or summary.ended_for(client) for client in sorted(left & asked)}
-    never_asked = left - missing.keys() if settings.round.sample else set()
+    never_asked = left - missing.keys() if settings.round.sample or settings.study else set()
     fits = [
         round_
         for round_ in range(settings.total_rounds)
@@ -132,7 +132,7 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
     ]
     fitted = not fits or any(summary.averaged for round_ in fits if round_ < rounds and (summary := read(round_)))
     void_at_last = last.void_rounds if (last := read(rounds - 1)) else 0
-    if reason == "stopped":  # the discarded round is no failure
+    if reason in DISCARDING:  # the discarded round is no failure
         void_at_last = max(0, void_at_last - 1)
     return Outcome(
         rounds, reason, sorted(set(settings.roster) - never_asked), missing, void_at_last, moved, fitted=fitted

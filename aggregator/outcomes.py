@@ -2,9 +2,15 @@
 
 from fedbucket.aggregator.known import Known
 from fedbucket.aggregator.next_model import read_last_outcome, read_outcome
-from fedbucket.aggregator.unmasking import judge, read_answers, unmasking_of, who_is_asked, without_cohort
+from fedbucket.aggregator.unmasking import (
+    judge,
+    read_answers,
+    unmask_deadline,
+    unmasking_of,
+    who_is_asked,
+    without_cohort,
+)
 from fedbucket.exchange import keys
-from fedbucket.exchange.masking.numbers import secure_aggregation
 from fedbucket.exchange.records import Cohort, Outcome, UnmaskAnswer
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import Store
@@ -55,4 +61,4 @@ def _was_in_time(store: Store, settings: FederationSettings, client: str, outcom
     decisions = keys.Cohort(name, round_), keys.Outcome(name, round_)
     frozen, decided = (store.stat(str(key)).created for key in decisions)
     given = store.stat(str(keys.UnmaskAnswer(name, client, round_))).created
-    return given < min(decided, frozen + secure_aggregation(settings).unmask_deadline)
+    return given < min(decided, frozen + unmask_deadline(store, settings))

@@ -7,7 +7,7 @@ from dataclasses import replace
 from fedbucket.aggregator.inspection import Answer, Status
 from fedbucket.aggregator.solved_model import SUM_DIGEST
 from fedbucket.exchange import keys
-from fedbucket.exchange.endings import Outcome
+from fedbucket.exchange.endings import DISCARDING, Outcome
 from fedbucket.exchange.errors import AccessDenied, NotFound
 from fedbucket.exchange.public import (
     final_reason,
@@ -111,7 +111,7 @@ def _why_never_averaged(
     store: Store, settings: FederationSettings, client: str, rounds: int, reason: str
 ) -> str | None:
     """Return how the client's last answer ended if none can have been averaged; otherwise None."""
-    counted = rounds - (reason == "stopped")
+    counted = rounds - (reason in DISCARDING)
     answers = [key for key in _list_answers(store, settings.name, client) if key.round < counted]
     codes = read_rejections(store, settings.name, client)
     if not answers or any(not key.withdrawn and key.round not in codes for key in answers):

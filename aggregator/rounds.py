@@ -2,6 +2,7 @@
 
     models/R ─publish─▶ inbox/R … updates/C/R ─record─▶ receipts/C ─aggregate─▶ models/R+1
     with secure aggregation: cohort ─ask─▶ public/requests/C/R … updates/C/R.unmask ─aggregate─▶ models/R+1
+    in a consortium: updates/C/study.decision ─open─▶ models/0 (see `studies`)
     public/stop ─sweep─▶ a void cohort ─▶ the final model
     a timer ─sweep─▶ whatever successor is missing
 
@@ -10,7 +11,7 @@ and a function takes an object that is there already as it is.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -19,14 +20,16 @@ from fedbucket.aggregator.gathering import for_each, gathered
 from fedbucket.aggregator.known import Known
 from fedbucket.aggregator.next_model import commit, finished_by, read_summary
 from fedbucket.aggregator.receipts import examine
+from fedbucket.aggregator.studies import abandon_if_blocked, open_study, record_departures
 from fedbucket.aggregator.tickets import make_ticket, tell
 from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import list_studies
+from fedbucket.exchange.documents import find
 from fedbucket.exchange.endings import ending
 from fedbucket.exchange.errors import AlreadyExists, NotFound
 from fedbucket.exchange.public import (
     disputed,
     final_reason,
-    is_stopped,
     newest_model,
     open_model,
     participants,
@@ -70,6 +73,8 @@ STEPS: Steps[Parent] = {
     keys.UnmaskAnswer: Step(
         "aggregate", lambda parent, key, event: aggregate(parent, key.federation, key.round, event.id)
     ),
+    keys.Decision: Step("open", lambda parent, key, event: _advance(parent, key.federation, event.id)),
+    keys.Departure: Step("aggregate", lambda parent, key, event: _advance(parent, key.federation, event.id)),
 }
 
 
@@ -95,7 +100,8 @@ def request_stop(store: Store, settings: FederationSettings) -> None:
     second cohort may follow it.
     """
     stop = Stop(federation=settings.name, settings_sha256=settings.sha256)
-    put(store, str(keys.Stop(settings.name)), stop.to_bytes())
+    with suppress(AlreadyExists):  # the first request stands
+        store.create(str(keys.Stop(settings.name)), stop.to_bytes())
 
 
 def publish(parent: Parent, federation: str, round_: int) -> None:
@@ -172,23 +178,26 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> No
     if cohort is not None:
         log.info("%s: round %d closes: aggregating %d updates", federation, round_, len(cohort.members))
         _publish_rejections(parent.store, cohort)
+        if settings.study is not None and round_ + 1 < settings.total_rounds:
+            abandon_if_blocked(parent.store, settings)  # before the next round opens
         commit(parent.store, settings, cohort, parent.workers)
 
 
-def sweep(parent: Parent, event_id: str) -> None:
+def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> None:
     """For every federation in the bucket, make whatever successor is missing.
 
     Args:
         event_id: the id of this firing of the timer.
+        only: the federations to sweep; None for all.
 
     Raises:
         ExceptionGroup: some federations failed; all others were swept.
     """
-    federations = list(parent.store.folders())
+    federations = list(parent.store.folders() if only is None else only)
     failures: list[Exception] = []
-    for federation in federations:
+    for federation in federations:  # a consortium's studies are appended
         with gathered(failures):
-            _close_open_round(parent, federation, event_id)
+            federations += _advance(parent, federation, event_id)
     # Tickets last: a bucket that does not answer takes a minute, and a few of them all of a function's time.
     for federation in federations:
         with gathered(failures):
@@ -201,7 +210,7 @@ def sweep(parent: Parent, event_id: str) -> None:
 def _log_ending(finished: Finished) -> None:
     """Log the structured event by which an alert learns that a federation has ended."""
     fields = {"event_type": "federation_ended"} | finished.model_dump(include={"federation", "round", "reason"})
-    level = logging.WARNING if finished.reason == "void" else logging.INFO
+    level = logging.WARNING if finished.reason in {"void", "abandoned"} or not finished.round else logging.INFO
     log.log(level, "%s: %s", finished.federation, ending(finished.round, finished.reason), extra={"fields": fields})
 
 
@@ -212,10 +221,22 @@ def _publish_rejections(store: Store, cohort: Cohort) -> None:
         put(store, str(keys.Rejection(cohort.federation, client, cohort.round)), notice.to_bytes())
 
 
-def _close_open_round(parent: Parent, federation: str, event_id: str) -> None:
+def _advance(parent: Parent, federation: str, event_id: str) -> list[str]:
+    """Close the open round, or open a waiting study. For the name of a consortium, return its studies instead."""
+    if exists(parent.store, str(keys.Finished(federation))):
+        return []
+    if (round_ := newest_model(parent.store, federation)) is not None:
+        _close_open_round(parent, federation, round_, event_id)
+    elif keys.consortium_of(federation) is None:
+        return list_studies(parent.store, federation)
+    elif exists(parent.store, str(keys.Settings(federation))):  # a client may upload under any study's name
+        open_study(parent.store, read_settings(parent.store, federation))
+    return []
+
+
+def _close_open_round(parent: Parent, federation: str, round_: int, event_id: str) -> None:
     """Make the receipts that are missing in the open round; close it if it can close, past a deadline too."""
-    round_ = _newest_if_unfinished(parent, federation)
-    if round_ is None or final_reason(open_model(parent.store, federation, round_)) is not None:
+    if final_reason(open_model(parent.store, federation, round_)) is not None:
         return
     failures: list[Exception] = []
     settings = read_settings(parent.store, federation)
@@ -251,12 +272,18 @@ def _freeze(parent: Parent, settings: FederationSettings, round_: int, event_id:
         opened = parent.store.stat(str(keys.Model(settings.name, round_)))
         # After the store's clock was set back by more than a deadline, nobody waits until this model grows old.
         is_far_ahead = opened.created - opened.now > settings.round.deadline
-        age = 2 * settings.round.deadline if is_far_ahead else opened.age
+        age = settings.longest_wait if is_far_ahead else opened.age
         asked = participants(parent.store, settings, round_)
         receipts = _receipts(parent, settings, round_)
+        if settings.study is not None and record_departures(
+            parent.store, settings.name, round_, {*asked} - {*receipts}
+        ):
+            receipts = _receipts(parent, settings, round_)
         cohort = close(settings, round_, asked, receipts, age, event_id)
-        if is_stopped(parent.store, settings.name):
-            cohort = discard(settings, round_, asked, receipts, event_id)
+        if settings.study is not None and (cohort is None or cohort.void):
+            abandon_if_blocked(parent.store, settings, cohort.absent if cohort and age >= settings.longest_wait else ())
+        if stop := find(parent.store, str(keys.Stop(settings.name)), Stop):
+            cohort = discard(settings, round_, asked, receipts, event_id, abandoned=bool(stop.missing))
         if cohort is None:
             if age >= settings.round.deadline:
                 log.warning("%s: round %d is past its deadline, without its quorum", settings.name, round_)
@@ -284,6 +311,8 @@ def _unmask(
         return None
     cohort = frozen or Cohort.from_bytes(parent.store.read(key), key)
     outcome = decided(parent.store, settings, cohort, event_id, parent.known)
+    if settings.study is not None and not cohort.stopped and (outcome is None or outcome.void_because == "answers"):
+        abandon_if_blocked(parent.store, settings, sorted({*settings.roster} - {*outcome.answers}) if outcome else ())
     if outcome is None:
         if frozen is not None:  # only now: an inbox that fails must not keep the round from its end
             ask(parent.store, parent.open_inbox, settings, cohort, parent.known, parent.tickets)

@@ -28,12 +28,14 @@ class Unmasking:
     Attributes:
         files: the members' updates, in the cohort's order.
         model_sha256: of the round's global model.
+        context: as `exchange.public.masking_context` returns it; None for the digest of the settings.
     """
 
     settings: FederationSettings
     cohort: Cohort
     files: Sequence[WeightFile]
     model_sha256: str
+    context: str | None = None
 
     def requests(self, clients: Sequence[str]) -> Iterator[UnmaskRequest]:
         """Yield what each of `clients` needs to answer."""
@@ -100,7 +102,7 @@ class Unmasking:
 
     @cached_property
     def _binding(self) -> Binding:
-        return Binding(self.settings.sha256, self.cohort.round, self.model_sha256)
+        return Binding(self.context or self.settings.sha256, self.cohort.round, self.model_sha256)
 
     def _request(self, client: str, place: int, rows: Sequence[NDArray[Any]]) -> UnmaskRequest:
         dealt = [

@@ -54,7 +54,7 @@ def summarise(
         void_rounds=void_rounds,
         forgiven=None if outcome is None else forgiven,
         void_because=because,
-        finished="stopped" if cohort.stopped else ended,
+        finished="abandoned" if cohort.abandoned else "stopped" if cohort.stopped else ended,
     )
 
 

@@ -20,7 +20,7 @@ from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import AlreadyExists, InvalidDocument, NotFound, ObjectTooLarge, Refused
 from fedbucket.exchange.masking.numbers import secure_aggregation, threshold
 from fedbucket.exchange.masking.streams import OWN, PAIR
-from fedbucket.exchange.public import open_model
+from fedbucket.exchange.public import is_stopped, masking_context, open_model
 from fedbucket.exchange.records import Cohort, NoSum, Outcome, Shares, UnmaskAnswer, UnmaskTicket
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import Store, exists, put
@@ -107,7 +107,7 @@ def _decide(
         return without_cohort(settings, cohort, before, event_id)
     asked, t = who_is_asked(settings, before), threshold(settings)
     frozen = store.stat(str(keys.Cohort(settings.name, cohort.round)))
-    late = not frozen.is_younger_than(secure_aggregation(settings).unmask_deadline)
+    late = not frozen.is_younger_than(unmask_deadline(store, settings))
     if not late and not _may_be_enough(store, cohort, asked, t, known):
         return None
     answers, unmasking = read_answers(store, settings, cohort, asked), unmasking_of(store, settings, cohort, known)
@@ -116,6 +116,13 @@ def _decide(
     lacking = max(unmasking.lacking([answer for answer, _ in accepted.values()]).values())
     is_sure = lacking <= 0 or (lacking > waiting and ended.void_because == "shares")
     return ended if is_sure or late or not waiting else None
+
+
+def unmask_deadline(store: Store, settings: FederationSettings) -> int:
+    """Return the seconds for which a frozen cohort waits for answers. A study waits long, unless it was stopped."""
+    if settings.study is None:
+        return secure_aggregation(settings).unmask_deadline
+    return settings.round.deadline if is_stopped(store, settings.name) else settings.study.wait
 
 
 def judge(unmasking: Unmasking, before: Outcome | None, answers: Answers, event_id: str) -> Outcome:
@@ -208,7 +215,8 @@ def unmasking_of(
         by_digest: as `open_member` takes it.
     """
     files = [open_member(store, member, by_digest=by_digest) for member in cohort.members]
-    return Unmasking(settings, cohort, files, known.digest(open_model(store, settings.name, cohort.round)))
+    model_sha256 = known.digest(open_model(store, settings.name, cohort.round))
+    return Unmasking(settings, cohort, files, model_sha256, masking_context(store, settings))
 
 
 def _may_be_enough(store: Store, cohort: Cohort, asked: Sequence[str], t: int, known: Known) -> bool:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import read_members
 from fedbucket.exchange.probing import Right, Witness, told
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.stores import Store, exists
@@ -17,6 +18,11 @@ def witness(parent: Parent, clock: Callable[[], float], environment: Mapping[str
 
 def _rights(parent: Parent) -> Iterator[Right]:
     for federation in parent.store.folders():
+        if (members := read_members(parent.store, federation)) is not None:
+            for inbox in filter(None, (member.inbox for member in members.members)):
+                yield from _rights_in_inbox(
+                    parent.open_inbox(inbox), keys.tickets(keys.study_name(federation, "probe"))
+                )
         if exists(parent.store, str(keys.Settings(federation))):
             for entry in read_settings(parent.store, federation).client:
                 if entry.inbox is not None:

@@ -1,0 +1,191 @@
+"""The parent's side of a consortium's study: it starts when the clients are ready, and ends if too few remain.
+
+    public/study.S ─ updates/C/study.decision ─open─▶ public/opening ─▶ models/0, which opens the first round
+
+A study that does not start gets a model 0 that is marked as final, so it ends like any other federation.
+"""
+
+import logging
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from fedbucket.aggregator.strategies.stripes import model_header, write_data
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import (
+    DECISION_LIMIT,
+    Decision,
+    Departure,
+    Opening,
+    Proposal,
+    proposal_key,
+    read_members,
+    read_opening,
+)
+from fedbucket.exchange.errors import AlreadyExists, InvalidDocument, NotFound, ObjectTooLarge, Refused
+from fedbucket.exchange.public import FINAL, is_stopped, starting_clients
+from fedbucket.exchange.records import Receipt, Stop
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.stores import Store, exists, put
+from fedbucket.exchange.weights.file import open_weights
+
+log = logging.getLogger(__name__)
+
+_UNUSABLE = (InvalidDocument, ObjectTooLarge, Refused)
+
+
+@dataclass(frozen=True)
+class Decisions:
+    """What the clients of a study have answered so far; the fields are those of `Opening`."""
+
+    ready: dict[str, Decision] = field(default_factory=dict)
+    declined: dict[str, Any] = field(default_factory=dict)
+    silent: list[str] = field(default_factory=list)
+
+
+def propose(store: Store, settings: FederationSettings, model: bytes) -> list[str]:
+    """Publish a study, which then waits for approvals, and return the keys.
+
+    Raises:
+        DifferentContent: the study exists with other settings or another initial model.
+    """
+    objects = {
+        str(keys.Settings(settings.name)): settings.to_bytes(),
+        str(keys.InitialModel(settings.name)): model,
+        proposal_key(settings.name): Proposal(federation=settings.name, settings_sha256=settings.sha256).to_bytes(),
+    }
+    for key, data in objects.items():
+        put(store, key, data)
+    return list(objects)
+
+
+def read_decisions(store: Store, settings: FederationSettings) -> Decisions:
+    """Return every client's answer to a study. Needs the parent's permissions."""
+    from fedbucket.exchange.signatures import is_valid_decision  # stand-alone federations may lack its library
+
+    assert settings.study is not None, "only a study has decisions"
+    members = read_members(store, keys.consortium_of(settings.name) or "", settings.study.members_sha256)
+    if members is None:
+        raise NotFound(f"{store.url} lacks the member list that {settings.name} names: restore it")
+    decisions = Decisions()
+    for client in settings.roster:
+        key = str(keys.Decision(settings.name, client))
+        try:
+            decision = Decision.from_bytes(store.read(key, limit=DECISION_LIMIT), key)
+        except NotFound:
+            decisions.silent.append(client)
+            continue
+        except _UNUSABLE:
+            decisions.declined[client] = "invalid"
+            continue
+        if not is_valid_decision(decision, client, settings, members.signing_keys):
+            decisions.declined[client] = "invalid"
+        elif decision.answer != "ready":
+            decisions.declined[client] = decision.answer
+        elif reason := _departure_reason(store, settings.name, client):
+            decisions.declined[client] = reason
+        else:
+            decisions.ready[client] = decision
+    return decisions
+
+
+def decide_opening(
+    settings: FederationSettings, decisions: Decisions, *, is_late: bool, stopped: bool
+) -> Opening | None:
+    """Return whether the study starts; None while it waits.
+
+    A masked study needs its whole roster, because every client's key enters the masks. Any other study starts with a
+    quorum, once everybody has answered or `study.wait` has passed.
+    """
+    needed = len(settings.client) if settings.secure_aggregation else settings.round.quorum
+    if stopped:
+        outcome = "stopped"
+    elif len(decisions.ready) + len(decisions.silent) < needed:
+        outcome = "declined"
+    elif decisions.silent and not is_late:
+        return None
+    else:
+        outcome = "started" if len(decisions.ready) >= needed else "unapproved"
+    return Opening.model_validate(
+        {
+            "federation": settings.name,
+            "outcome": outcome,
+            "ready": decisions.ready if outcome == "started" else {},
+            "declined": decisions.declined,
+            "silent": tuple(decisions.silent),
+        }
+    )
+
+
+def open_study(store: Store, settings: FederationSettings) -> None:
+    """Write the opening and global model 0 of a study, unless it is still waiting for approvals."""
+    name = settings.name
+    if settings.study is None or exists(store, str(keys.Model(name, 0))) or not exists(store, proposal_key(name)):
+        return
+    if not exists(store, str(keys.Opening(name))):
+        is_late = not store.stat(proposal_key(name)).is_younger_than(settings.study.wait)
+        decisions = read_decisions(store, settings)
+        if (opening := decide_opening(settings, decisions, is_late=is_late, stopped=is_stopped(store, name))) is None:
+            return
+        with suppress(AlreadyExists):  # a decision: the first stands
+            store.create(str(keys.Opening(name)), opening.to_bytes())
+    opening = read_opening(store, name)
+    for client, code in opening.declined.items():
+        log.warning("%s: %s does not take part: %s", name, client, code)
+    _write_first_model(store, name, {} if opening.outcome == "started" else {FINAL: opening.outcome})
+
+
+def has_departed(store: Store, federation: str, client: str) -> bool:
+    """Return whether a client has withdrawn from a study, or its approval has expired."""
+    try:
+        return exists(store, str(keys.Departure(federation, client)))
+    except Refused:  # it is there, but was made unreadable
+        return True
+
+
+def record_departures(store: Store, federation: str, round_: int, unanswered: Collection[str]) -> list[Receipt]:
+    """Record a withdrawal for each of these clients that has departed, so that the round does not wait for it."""
+    receipts = [
+        Receipt(federation=federation, round=round_, client=client, outcome="withdrawn")
+        for client in unanswered
+        if has_departed(store, federation, client)
+    ]
+    for receipt in receipts:
+        with suppress(AlreadyExists):  # its update was recorded first
+            store.create(str(keys.Receipt(federation, round_, receipt.client)), receipt.to_bytes())
+    return receipts
+
+
+def abandon_if_blocked(store: Store, settings: FederationSettings, overdue: Sequence[str] = ()) -> None:
+    """Request a stop if no further round can reach its quorum, so that the remaining clients pay for none.
+
+    Args:
+        overdue: clients for which the study has waited `study.wait` in vain.
+    """
+    clients = starting_clients(store, settings)
+    missing = [client for client in clients if client in overdue or has_departed(store, settings.name, client)]
+    if len(clients) - len(missing) < settings.round.quorum:
+        stop = Stop(federation=settings.name, settings_sha256=settings.sha256, missing=tuple(missing))
+        with suppress(AlreadyExists):
+            store.create(str(keys.Stop(settings.name)), stop.to_bytes())
+            log.warning("%s: too few clients remain without %s", settings.name, ", ".join(missing))
+
+
+def _departure_reason(store: Store, federation: str, client: str) -> str | None:
+    key = str(keys.Departure(federation, client))
+    try:
+        return Departure.from_bytes(store.read(key, limit=DECISION_LIMIT), key).reason
+    except NotFound:
+        return None
+    except _UNUSABLE:
+        return "withdrawn"
+
+
+def _write_first_model(store: Store, federation: str, metadata: dict[str, str]) -> None:
+    initial = open_weights(store, str(keys.InitialModel(federation)))
+    header = model_header(initial, {**initial.layout.metadata, **metadata})
+    size = len(header) + initial.layout.size - initial.layout.data_begin
+    with suppress(AlreadyExists), store.writer(str(keys.Model(federation, 0)), size) as out:
+        out.write(header)
+        write_data(initial, None, out.write)
