@@ -15,7 +15,7 @@ from pydantic import Field
 
 from fedbucket.exchange.documents import Document, sha256
 from fedbucket.exchange.errors import InvalidDocument
-from fedbucket.exchange.settings import AccountName, Count, Identifier, Positive, Sha256
+from fedbucket.exchange.settings import AccountName, Count, FederationName, Positive, Sha256
 
 
 class Genesis(Document):
@@ -69,7 +69,7 @@ class Charge(Document):
 
     kind: Literal["charge"] = "charge"
     previous: Sha256
-    federation: Identifier
+    federation: FederationName
     settings_sha256: Sha256
     round: Annotated[int, Field(ge=0)]
     model_sha256: Sha256 | None = None
@@ -115,12 +115,42 @@ class UnmaskedCohort(Document):
     cohort_sha256: Sha256
 
 
-Entry = Charge | Released | PrunedReleases | UnmaskedCohort
+class ReservedRounds(Document):
+    """`count` consecutive rounds from `first` on, each of which will be charged as these fields of a `Charge` say."""
+
+    first: Annotated[int, Field(ge=0)]
+    count: Count
+    events: tuple[Annotated[Charged, Field(discriminator="kind")], ...]
+    held_out: bool
+
+
+class Reservation(Document):
+    """Budget that is set aside for an approved study. No other federation may spend it."""
+
+    kind: Literal["reservation"] = "reservation"
+    previous: Sha256
+    federation: FederationName
+    settings_sha256: Sha256
+    rounds: tuple[ReservedRounds, ...]
+    person: str | None
+
+
+class ReservationEnd(Document):
+    """What a study has not spent of its reservation is available again."""
+
+    kind: Literal["reservation-end"] = "reservation-end"
+    previous: Sha256
+    settings_sha256: Sha256
+
+
+Entry = Charge | Released | PrunedReleases | UnmaskedCohort | Reservation | ReservationEnd
 _KINDS: dict[str, type[Entry]] = {
     "charge": Charge,
     "released": Released,
     "pruned": PrunedReleases,
     "unmasked": UnmaskedCohort,
+    "reservation": Reservation,
+    "reservation-end": ReservationEnd,
 }
 
 
@@ -135,6 +165,7 @@ class Chain:
         released: by the same, the SHA-256 of the release.
         pruned: of which charges the release was removed on purpose.
         unmasked: by the digest of a federation's settings and a round, which cohort got shares of the masks.
+        reservations: those in force, by the digest of a study's settings.
     """
 
     genesis: Genesis
@@ -145,12 +176,31 @@ class Chain:
     released: dict[str, str] = field(default_factory=dict)
     pruned: set[str] = field(default_factory=set)
     unmasked: dict[tuple[str, int], str] = field(default_factory=dict)
+    reservations: dict[str, Reservation] = field(default_factory=dict)
 
     def charge_of(self, settings_sha256: str, round_: int) -> str | None:
         """Return the SHA-256 of the entry that charges a round of a federation; None if none does."""
         wanted = (settings_sha256, round_)
         found = (hash_ for hash_, charge in self.charges.items() if (charge.settings_sha256, charge.round) == wanted)
         return next(found, None)
+
+    def reserved_charges(self) -> list[Charge]:
+        """Return the charges that the reservations still expect: their rounds after the last one that was charged."""
+        last = {charge.settings_sha256: charge.round for charge in self.charges.values()}
+        return [
+            Charge(
+                previous=self.last,
+                federation=reservation.federation,
+                settings_sha256=digest,
+                round=round_,
+                mechanism="reserved",
+                events=rounds.events,
+                held_out=rounds.held_out,
+            )
+            for digest, reservation in self.reservations.items()
+            for rounds in reservation.rounds
+            for round_ in range(max(rounds.first, last.get(digest, -1) + 1), rounds.first + rounds.count)
+        ]
 
     def add(self, data: bytes, source: str) -> None:
         """Add the next entry; raises InvalidDocument if it does not follow from those before it."""
@@ -166,6 +216,10 @@ class Chain:
                 self.pruned.update(entry.charges)
             case UnmaskedCohort() if (entry.settings_sha256, entry.round) not in self.unmasked:
                 self.unmasked[entry.settings_sha256, entry.round] = entry.cohort_sha256
+            case Reservation():
+                self.reservations[entry.settings_sha256] = entry
+            case ReservationEnd():
+                self.reservations.pop(entry.settings_sha256, None)
             case UnmaskedCohort():
                 raise InvalidDocument(f"{source}: expected one cohort per round, got a second one")
             case _:

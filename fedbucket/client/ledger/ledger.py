@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import groupby
 
 from fedbucket.client.ledger.chain import (
     Chain,
@@ -20,6 +21,9 @@ from fedbucket.client.ledger.chain import (
     Genesis,
     PrunedReleases,
     Released,
+    Reservation,
+    ReservationEnd,
+    ReservedRounds,
     SampledCharge,
     UnmaskedCohort,
     read_chain,
@@ -197,6 +201,36 @@ class Ledger:
 
         self._append(decide)
 
+    def reserve(self, budget: Budget, spendings: Sequence[Spending]) -> None:
+        """Set aside what these rounds of one study will cost, unless the study has a reservation.
+
+        Raises:
+            BudgetExceeded: the budget cannot pay for them beside all charges and reservations; nothing was written.
+            LedgerError: as `charge`.
+        """
+
+        def decide(chain: Chain) -> Entry | str:
+            if not spendings or spendings[0].settings_sha256 in chain.reservations:
+                return chain.last
+            refuse_other_unit(chain.genesis, "the budget", budget)
+            _refuse_other_person(chain, spendings[0])
+            planned = [charge_for(each, chain.last) for each in spendings]
+            unpaid = [each for each in planned if chain.charge_of(each.settings_sha256, each.round) is None]
+            _check_budget(budget, [*chain.charges.values(), *chain.reserved_charges(), *unpaid])
+            return _reservation_for(planned)
+
+        self._append(decide)
+
+    def end_reservation(self, settings_sha256: str) -> None:
+        """Free what a study has not spent of its reservation, if it has one."""
+        self._append(
+            lambda chain: (
+                ReservationEnd(previous=chain.last, settings_sha256=settings_sha256)
+                if settings_sha256 in chain.reservations
+                else chain.last
+            )
+        )
+
     def charges(self, settings_sha256: str) -> list[Charge]:
         """Return the charges of one federation, by its settings; raises LedgerError."""
         return [charge for charge in self.read()[1] if charge.settings_sha256 == settings_sha256]
@@ -218,6 +252,7 @@ class Ledger:
             return hash_
         charge = charge_for(spending, chain.last)
         _check_budget(budget, [*chain.charges.values(), charge])
+        _check_reservations(budget, chain, charge)
         return charge
 
     def _refuse_unknown(self, charges: Collection[str], chain: Chain) -> None:
@@ -290,7 +325,8 @@ def _event(event: Charged) -> PrivacyEvent:
 
 def _refuse_other_person(chain: Chain, spending: Spending) -> None:
     """Raise LedgerError if earlier charges identified persons by another column: their costs would not add up."""
-    if (first := next(iter(chain.charges.values()), None)) is not None and first.person != spending.person:
+    first = next(iter(chain.charges.values()), None) or next(iter(chain.reservations.values()), None)
+    if first is not None and first.person != spending.person:
         raise LedgerError(
             f"the ledger of {chain.genesis.dataset!r} identifies a person by the column {first.person!r}, and "
             f"{spending.federation} by {spending.person!r}: agree on the same table.person"
@@ -322,6 +358,35 @@ def _alike(earlier: Sequence[Charged], events: Sequence[Charged]) -> bool:
         and math.isclose(one.noise_multiplier, other.noise_multiplier, rel_tol=_ROUNDED_OFF)
         for one, other in zip(earlier, events, strict=True)
     )
+
+
+def _reservation_for(charges: Sequence[Charge]) -> Reservation:
+    """Return the entry that reserves the charges of consecutive rounds of one study."""
+    runs = [list(run) for _, run in groupby(charges, key=lambda charge: (charge.events, charge.held_out))]
+    return Reservation(
+        previous=charges[0].previous,
+        federation=charges[0].federation,
+        settings_sha256=charges[0].settings_sha256,
+        rounds=tuple(
+            ReservedRounds(first=run[0].round, count=len(run), events=run[0].events, held_out=run[0].held_out)
+            for run in runs
+        ),
+        person=charges[0].person,
+    )
+
+
+def _check_reservations(budget: Budget, chain: Chain, charge: Charge) -> None:
+    """Raise BudgetExceeded if a charge that is not reserved would take budget that is."""
+    reserved = chain.reserved_charges()
+    if any((each.settings_sha256, each.round) == (charge.settings_sha256, charge.round) for each in reserved):
+        return
+    others = [each for each in reserved if each.settings_sha256 != charge.settings_sha256]
+    if others and epsilon(events_of([*chain.charges.values(), *others, charge]), budget.delta) > budget.epsilon:
+        studies = ", ".join(sorted({each.federation for each in others}))
+        raise BudgetExceeded(
+            f"round {charge.round} of {charge.federation} needs budget that is reserved for {studies}; the budget is "
+            f"ε = {budget.epsilon:g} ({budget.in_words})"
+        )
 
 
 def _check_budget(budget: Budget, charges: list[Charge]) -> None:

@@ -5,8 +5,9 @@ private state was put back to an earlier day: then nothing more is released. And
 charge paid for. If that release is lost or is another one, nothing is released in its place: it would be a second one.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import groupby
 
 from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.ledger.ledger import ENTRY, Ledger
@@ -26,7 +27,7 @@ def check_releases(state: Store, entries: Entries | None = None) -> None:
     Args:
         entries: of `state`, where they were read before.
     """
-    files = [next(_newest_first(state, keys.releases(federation)), None) for federation in state.folders()]
+    files = [file for folder in state.folders() for file in _newest_releases(state, folder)]
     _check_named(entries or Entries(state), files)
 
 
@@ -81,8 +82,19 @@ def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256
         )
 
 
+def _newest_releases(state: Store, folder: str) -> Iterator[WeightFile | None]:
+    """Yield the newest release of a federation, or of each study of a consortium."""
+    listed = (info.key for info in state.list(keys.releases(folder)))
+    for _, releases in groupby(listed, key=lambda key: key.rpartition("/")[0]):
+        yield next(_open_in_reverse(state, releases), None)
+
+
 def _newest_first(store: Store, prefix: str) -> Iterator[WeightFile]:
-    for key in reversed([info.key for info in store.list(prefix) if info.key.endswith(".safetensors")]):
+    return _open_in_reverse(store, (info.key for info in store.list(prefix)))
+
+
+def _open_in_reverse(store: Store, listed: Iterable[str]) -> Iterator[WeightFile]:
+    for key in reversed([key for key in listed if key.endswith(".safetensors")]):
         with suppress(InvalidTensorFile):  # another tool's, and not sound: it names no entry
             yield open_weights(store, key)
 
