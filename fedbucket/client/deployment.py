@@ -18,6 +18,8 @@ from fedbucket.client.checkpoints import pace_of_function, pace_of_machine
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.private_state import open_state
 from fedbucket.client.rounds import Client
+from fedbucket.client.studies.member import Member
+from fedbucket.client.studies.tasks import list_task_files
 from fedbucket.client.table_sums import TableSums
 from fedbucket.client.update import Learned
 from fedbucket.client.witness import witness
@@ -77,6 +79,24 @@ def deployed(
     )
 
 
+def member_of(client: Client, folder: Path, source: str) -> Member:
+    """Return a client that has joined a consortium, with its further buckets; the arguments are those of `deployed`."""
+    settings = client.settings
+    if settings.approvals is None or settings.masking_keys is None:
+        missing = "approvals" if settings.approvals is None else "masking_keys"
+        raise SettingsError(source, [f"{missing}: is missing: a member of a consortium needs a bucket for it"])
+    if len({url.rstrip("/") for url in (settings.state or "", settings.approvals, settings.masking_keys)}) < 3:
+        raise SettingsError(source, ["state, approvals and masking_keys: expected three different buckets"])
+    return Member(
+        client=client,
+        approvals=open_store(settings.approvals, settings.identity),
+        masking_keys=open_state(settings.masking_keys, settings.identity),
+        clock=time.time,
+        list_tasks=partial(list_task_files, folder),
+        has_torch=find_spec("torch") is not None,
+    )
+
+
 def side(environment: Mapping[str, str], folder: Path, data: Path) -> Side:
     """Return what a client's functions do, by the settings in FEDBUCKET_CLIENT; raises SettingsError.
 
@@ -87,7 +107,7 @@ def side(environment: Mapping[str, str], folder: Path, data: Path) -> Side:
     settings = client_from_environment(environment)
     client = deployed(settings, folder, data, "FEDBUCKET_CLIENT", environment=environment)
     on_timer = replace(client, pace=pace_of_function(time.monotonic, settings.time_limit, settings.timer_limit))
-    return _side(client, on_timer, witness(client, time.time, environment, folder))
+    return _side(client, on_timer, witness(client, time.time, environment, folder), folder)
 
 
 def job(environment: Mapping[str, str], folder: Path, data: Path, told_to_end: Callable[[], bool]) -> Side:
@@ -117,10 +137,16 @@ def job(environment: Mapping[str, str], folder: Path, data: Path, told_to_end: C
         looks_by="event" if queue else "timer",
         by_schedule="CLOUD_RUN_JOB" in environment,  # in Google's cloud no event starts a job
     )
-    return _side(client, client, own)
+    return _side(client, client, own, folder)
 
 
-def _side(client: Client, on_timer: Client, own: Witness) -> Side:
+def _side(client: Client, on_timer: Client, own: Witness, folder: Path) -> Side:
+    if client.settings.consortium:
+        from fedbucket.client.studies import relay  # stand-alone federations may lack the extra "secure"
+
+        member = member_of(client, folder, "FEDBUCKET_CLIENT")
+        handle, member_on_timer = partial(relay.handle, member), replace(member, client=on_timer)
+        return Side(client.settings.id, client.settings.inbox, handle, lambda _: relay.sweep(member_on_timer), own)
     return Side(
         client=client.settings.id,
         bucket=client.settings.inbox,

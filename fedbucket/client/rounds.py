@@ -10,7 +10,7 @@ durable in the account, before it leaves.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -67,6 +67,21 @@ def no_key(agreement: Agreement) -> "X25519PrivateKey":
 
 
 @dataclass(frozen=True)
+class StudyTerms:
+    """What a client has verified of a study that has started.
+
+    Attributes:
+        masking_keys: every client's public key, each signed by its owner.
+        masking_context: the digest that covers these keys and the settings.
+        is_approved: returns whether the approval is still in force; called before every charge.
+    """
+
+    masking_keys: Mapping[str, str]
+    masking_context: str
+    is_approved: Callable[[], bool]
+
+
+@dataclass(frozen=True)
 class Client:
     """What an organisation's functions work with.
 
@@ -81,6 +96,8 @@ class Client:
         pace: how often training is saved, and when it stops for the next invocation to go on.
         open_key: returns the private key that an agreement names; asked with secure aggregation only.
         random_bytes: what the secrets of masks are made of; `client.privacy.noise.system_bytes` in production.
+        study: the verified terms of a consortium's study, if the client acts for one (`client.studies`).
+        known_entries: the ledger entries that were read before this instance was made.
     """
 
     settings: ClientSettings
@@ -93,11 +110,13 @@ class Client:
     pace: Pace
     open_key: "Callable[[Agreement], X25519PrivateKey]" = no_key
     random_bytes: Callable[[int], bytes] = system_bytes
+    study: StudyTerms | None = None
+    known_entries: Entries | None = None
 
     @cached_property
     def entries(self) -> Entries:
         """What this instance has read of the privacy accounts."""
-        return Entries(self.state)
+        return self.known_entries or Entries(self.state)
 
 
 STEPS: Steps[Client] = {
@@ -258,6 +277,8 @@ def _open(client: Client, parent: Store, settings: FederationSettings, round_: i
     if newest_model(parent, settings.name) != round_ or exists(parent, str(keys.Finished(settings.name))):
         return False
     if settings.secure_aggregation is not None and _asked(client, parent, settings.name, round_):
+        return False
+    if client.study is not None and not client.study.is_approved():
         return False
     if client.settings.id not in participants(parent, settings, round_):
         return False

@@ -9,6 +9,7 @@ from fedbucket.client.rounds import Client
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import FedbucketError
 from fedbucket.exchange.probing import Finding, Right, Witness, told
+from fedbucket.exchange.settings import Agreement
 from fedbucket.exchange.stores import Store
 
 _OTHER = "somebody-else"  # no client needs to be called so: a right on this folder is one on everybody's
@@ -33,6 +34,10 @@ def _rights(client: Client) -> Iterator[Right]:
             yield Right(client.inbox, "list", keys.tickets(agreement.federation))
             yield Right(client.inbox, "create in", keys.tickets(agreement.federation), granted=False)
         yield from _rights_at_parent(client.settings.id, agreement.federation, client.open_parent(agreement))
+    for membership in client.settings.consortium:
+        study = keys.study_name(membership.name, "probe")
+        parent = client.open_parent(Agreement(federation=study, task="", parent=membership.parent))
+        yield from _rights_at_parent(client.settings.id, study, parent)
 
 
 def _rights_at_parent(client: str, federation: str, parent: Store) -> Iterator[Right]:

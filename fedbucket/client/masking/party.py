@@ -25,12 +25,14 @@ class Party:
         client: its id.
         key: its private key; raises ConsentRefused on first use if the settings have another one for the client.
         binding: what all keys of the round are derived for.
+        study_keys: the public keys of a consortium's study, whose settings have none.
     """
 
     settings: FederationSettings
     client: str
     key: X25519PrivateKey
     binding: Binding
+    study_keys: Mapping[str, str] | None = None
 
     def pair_secret(self, other: str) -> int:
         """Return k_ij, the secret of the mask that the client has in common with `other`."""
@@ -51,7 +53,7 @@ class Party:
 
     @cached_property
     def _lines(self) -> Mapping[str, str]:
-        lines = {entry.id: entry.key or "" for entry in self.settings.client}
+        lines = self.study_keys or {entry.id: entry.key or "" for entry in self.settings.client}
         if lines[self.client] != public_line(self.key):
             raise ConsentRefused(
                 f"{self.client}: the private key does not match {lines[self.client]}, its public key in the settings "

@@ -48,7 +48,13 @@ def read_key(agreement: Agreement, folder: Path, environment: Mapping[str, str])
     else:
         path = folder / where
         text = path.read_text(encoding="ascii", errors="replace") if path.is_file() else ""
-    if (match := _LINE.fullmatch(text)) is None:
+    if (key := parse_key(text)) is None:
         problem = f"key: expected the private key that `fedbucket keygen` wrote in {where}, found none"
         raise SettingsError(f"agreement on {agreement.federation}", [problem])
-    return X25519PrivateKey.from_private_bytes(bytes.fromhex(match[1]))
+    return key
+
+
+def parse_key(text: str) -> X25519PrivateKey | None:
+    """Return the private key in a line that `new_key` made; None for any other text."""
+    match = _LINE.fullmatch(text)
+    return X25519PrivateKey.from_private_bytes(bytes.fromhex(match[1])) if match else None

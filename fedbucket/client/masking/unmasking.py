@@ -99,8 +99,11 @@ def _refuse_lost_state(client: "Client", parent: Store, settings: FederationSett
 def _party(
     client: "Client", agreement: Agreement, settings: FederationSettings, round_: int, model_sha256: str
 ) -> Party:
-    binding = Binding(settings.sha256, round_, model_sha256)
-    return Party(settings, client.settings.id, client.open_key(agreement), binding)
+    study = client.study
+    binding = Binding(study.masking_context if study else settings.sha256, round_, model_sha256)
+    return Party(
+        settings, client.settings.id, client.open_key(agreement), binding, study.masking_keys if study else None
+    )
 
 
 def _own_body(state: Store, federation: str, round_: int) -> str | None:

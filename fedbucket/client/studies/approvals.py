@@ -1,0 +1,110 @@
+"""A person's decision on a study, as it is stored in the client's approval store."""
+
+from typing import Literal
+
+from fedbucket.client.studies.member import Member
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import DeclineCode, DepartureCode, Members
+from fedbucket.exchange.documents import Document, find
+from fedbucket.exchange.errors import ConsentRefused
+from fedbucket.exchange.settings import Budget, Count, FederationName, FederationSettings, Identifier, Sha256
+from fedbucket.exchange.stores import exists
+
+
+class Approval(Document):
+    """`approvals/approval.json`: what a person was shown, and decided. It never leaves the organisation.
+
+    Attributes:
+        members: the member list whose fingerprint the person confirmed; None for a refusal.
+        task_sha256: of the task module that may run; None for the built-in task.
+        rounds: for how many rounds, from the first, budget is reserved.
+        other_budget: the budget of the separate ledger that pays, if the study protects another unit than the
+            client's own budget.
+        decided_at, expires_at: seconds since 1970.
+    """
+
+    federation: FederationName
+    client: Identifier
+    settings_sha256: Sha256
+    answer: Literal["ready"] | DeclineCode
+    members: Members | None = None
+    task_sha256: Sha256 | None = None
+    rounds: Count | None = None
+    other_budget: Budget | None = None
+    approver: str
+    decided_at: int
+    expires_at: int
+
+
+class Revocation(Document):
+    """`approvals/revocation.json`: a person has withdrawn the client from a study."""
+
+    federation: FederationName
+    approver: str
+    decided_at: int
+
+
+def find_approval(member: Member, federation: str) -> Approval | None:
+    """Return the decision on a study; None if nobody has decided."""
+    return find(member.approvals, str(keys.Approval(federation)), Approval)
+
+
+def list_approvals(member: Member, consortium: str) -> list[Approval]:
+    """Return all decisions on a consortium's studies, oldest first."""
+    listed = member.approvals.list(f"{consortium}/approvals/")
+    found = [(info.created, key) for info in listed if isinstance(key := keys.parse(info.key), keys.Approval)]
+    return [approval for _, key in sorted(found) if (approval := find_approval(member, key.federation))]
+
+
+def departure_reason(member: Member, federation: str, approval: Approval | None) -> DepartureCode | None:
+    """Return why the client may no longer act for a study; None if nothing has ended its approval."""
+    if exists(member.approvals, str(keys.Revocation(federation))):
+        return "withdrawn"
+    if approval is not None and member.clock() >= approval.expires_at:
+        return "expired"
+    return None
+
+
+def has_ended(member: Member, federation: str) -> bool:
+    """Return whether the client will release nothing more to a study, whatever the parent does."""
+    if exists(member.state, str(keys.Closed(federation))):
+        return True
+    approval = find_approval(member, federation)
+    return departure_reason(member, federation, approval) is not None or bool(approval and approval.answer != "ready")
+
+
+def check_approval(member: Member, settings: FederationSettings, approval: Approval) -> None:
+    """Raise ConsentRefused unless the approval was given by this client, for exactly this study."""
+    where = f"{keys.Approval(settings.name)} in {member.approvals.url}"
+    if (approval.federation, approval.client) != (settings.name, member.id):
+        raise ConsentRefused(f"{where} is the decision of {approval.client} on {approval.federation}; nothing was sent")
+    if approval.settings_sha256 != settings.sha256:
+        raise ConsentRefused(
+            f"{where} is for the settings {approval.settings_sha256}, but {settings.name} has {settings.sha256}; "
+            "nothing was sent"
+        )
+    if approval.answer != "ready":
+        return
+    if settings.study is None or approval.task_sha256 != settings.study.task_sha256:
+        raise ConsentRefused(f"{where} is for other task code than {settings.name} names; nothing was sent")
+    if approval.members is None:
+        raise ConsentRefused(f"{where} has no confirmed member list; nothing was sent")
+    check_members(member, settings, approval.members)
+
+
+def check_members(member: Member, settings: FederationSettings, members: Members) -> None:
+    """Raise ConsentRefused unless the study uses this member list, and the list has the client's own signing key."""
+    from fedbucket.client.studies.private_keys import read_signing_key  # both need the extra "secure"
+    from fedbucket.exchange.signatures import verifying_key
+
+    membership, problem = member.membership(settings.name), None
+    if settings.study is None or members.sha256 != settings.study.members_sha256:
+        problem = f"it names another member list than the one with the fingerprint {members.fingerprint}"
+    elif (members.consortium, members.id) != (membership.name, membership.id):
+        problem = "its member list is of another consortium than the one that was joined"
+    elif strangers := sorted(set(settings.roster) - members.signing_keys.keys()):
+        problem = f"its roster has clients that are not on the member list: {', '.join(strangers)}"
+    elif members.signing_keys.get(member.id) != verifying_key(read_signing_key(member.state, membership.name)):
+        problem = f"its member list has another signing key for {member.id} than the one on its card"
+    if problem is not None:
+        raise ConsentRefused(f"{member.id} refuses {settings.name}: {problem}. Nothing was sent; ask the parent")

@@ -1,0 +1,107 @@
+"""Which privacy ledger pays for a study, and the reservation of its cost."""
+
+from bisect import bisect_right
+from dataclasses import dataclass
+
+from fedbucket.client.ledger.ledger import Ledger, Spending, charge_for, events_of
+from fedbucket.client.ledger.round_account import spending_of
+from fedbucket.client.privacy.accounting import epsilon
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.client.studies.approvals import Approval, has_ended
+from fedbucket.client.studies.member import Member
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.errors import ConsentRefused
+from fedbucket.exchange.settings import Budget, ClientSettings, FederationSettings, Guarantee
+
+_LONGEST_STEM = 40  # characters of a data set's name in that of a second ledger, which may have 63
+
+
+@dataclass(frozen=True)
+class Cost:
+    """What a study does to a ledger. Each ε is at the budget's δ, for the budget's unit.
+
+    Attributes:
+        spent: by all charges so far.
+        committed: with the reservations of other studies.
+        after: with all rounds of this study as well.
+        affordable_rounds: how many of its rounds, from the first, the budget can pay for.
+    """
+
+    spent: float
+    committed: float
+    after: float
+    affordable_rounds: int
+
+
+def is_same_unit(budget: Budget | None, guarantee: Guarantee) -> bool:
+    """Return whether a budget can pay for a guarantee: the ε of different units never add up."""
+    return budget is not None and (budget.unit, budget.adjacency) == (guarantee.unit, guarantee.adjacency)
+
+
+def dataset_for(client: ClientSettings, guarantee: Guarantee) -> str:
+    """Return the name of the ledger that pays. A data set has one per unit, so no approval gets a fresh budget."""
+    if is_same_unit(client.budget, guarantee):
+        return client.dataset
+    stem = client.dataset if len(client.dataset) <= _LONGEST_STEM else sha256(client.dataset.encode())[:16]
+    return f"{stem}-{guarantee.unit}" + ("-replace-one" if guarantee.adjacency == "replace-one" else "")
+
+
+def paying_settings(client: ClientSettings, settings: FederationSettings, other: Budget | None) -> ClientSettings:
+    """Return the client's settings with the ledger and the budget that pay for a study.
+
+    Args:
+        other: the budget that an approver granted for another unit.
+
+    Raises:
+        ConsentRefused: no budget was granted for the study's unit.
+    """
+    if (guarantee := settings.guarantee) is None or is_same_unit(client.budget, guarantee):
+        return client
+    if not is_same_unit(other, guarantee):
+        raise ConsentRefused(
+            f"{settings.name} protects {guarantee.in_words}, and {client.id} has no budget for that unit"
+        )
+    return client.model_copy(update={"dataset": dataset_for(client, guarantee), "budget": other})
+
+
+def plan_spending(client: str, settings: FederationSettings) -> list[Spending]:
+    """Return what each round of a study will cost the client; empty without differential privacy."""
+    mechanisms = ((mechanism_of(settings, client, round_), round_) for round_ in range(settings.total_rounds))
+    return [spending_of(mechanism, round_) for mechanism, round_ in mechanisms if mechanism]
+
+
+def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: FederationSettings) -> Cost:
+    """Return what a study would do to a ledger, or to a new one if `ledger` is None. Nothing is written."""
+    chain = ledger.chain() if ledger else None
+    charges = list(chain.charges.values()) if chain else []
+    others = [each for each in chain.reserved_charges() if each.settings_sha256 != settings.sha256] if chain else []
+    paid = {charge.round for charge in charges if charge.settings_sha256 == settings.sha256}
+    planned = [charge_for(spending, settings.sha256) for spending in plan_spending(client, settings)]
+
+    def epsilon_after(rounds: int) -> float:
+        unpaid = [charge for charge in planned[:rounds] if charge.round not in paid]
+        return epsilon(events_of([*charges, *others, *unpaid]), budget.delta)
+
+    after, affordable = epsilon_after(len(planned)), len(planned)
+    if after > budget.epsilon:
+        affordable = bisect_right(range(1, len(planned)), budget.epsilon, key=epsilon_after)
+    return Cost(epsilon(events_of(charges), budget.delta), epsilon_after(0), after, affordable)
+
+
+def reserve_cost(member: Member, settings: FederationSettings, approval: Approval) -> None:
+    """Reserve the approved rounds of a study in the ledger that pays; raises BudgetExceeded, LedgerError."""
+    payer = paying_settings(member.client.settings, settings, approval.other_budget)
+    if settings.guarantee is not None and payer.budget is not None:
+        spendings = plan_spending(member.id, settings)[: approval.rounds]
+        Ledger(member.state, payer.dataset, member.client.entries).reserve(payer.budget, spendings)
+
+
+def free_reservations(member: Member) -> None:
+    """End the reservation of every study that has ended, was withdrawn from, or whose approval has expired."""
+    entries = (keys.parse(key) for key in member.client.entries.under(keys.LEDGERS))
+    for dataset in sorted({entry.dataset for entry in entries if isinstance(entry, keys.LedgerEntry)}):
+        ledger = Ledger(member.state, dataset, member.client.entries)
+        for digest, reservation in ledger.chain().reservations.items():
+            if has_ended(member, reservation.federation):
+                ledger.end_reservation(digest)

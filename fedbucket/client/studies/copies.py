@@ -1,0 +1,66 @@
+"""Copies of a study's public objects in private state, under the same keys.
+
+Across clouds only the function's identity can read the parent bucket, so approvers read these copies. They also let a
+member delete keys and free budget when the parent cannot be reached.
+"""
+
+import logging
+from contextlib import suppress
+
+from fedbucket.client.studies.member import Member
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import list_member_lists, proposal_key
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.errors import AlreadyExists, ConsentRefused, DifferentContent, NotFound
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.records import Finished
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.stores import ANY_SIZE, Store, exists
+
+log = logging.getLogger(__name__)
+
+
+def copy_proposal(member: Member, federation: str) -> FederationSettings:
+    """Copy a study's settings and the member lists, once, and return the copied settings.
+
+    The first call logs the event "approval_waiting", for which the Terraform modules offer an alert.
+    """
+    if exists(member.state, proposal_key(federation)):
+        return read_settings(member.state, federation)
+    parent = member.open_parent(federation)
+    settings = read_settings(parent, federation)  # nothing invalid is copied
+    if settings.name != federation or settings.study is None:
+        raise ConsentRefused(f"{keys.Settings(federation)} in {parent.url} holds the settings of {settings.name}")
+    for key in [*list_member_lists(parent, member.membership(federation).name), keys.Settings(federation)]:
+        _copy(parent, member.state, str(key))
+    if settings.entry(member.id) is not None and not exists(parent, str(keys.Opening(federation))):
+        fields = {"event_type": "approval_waiting", "federation": federation}
+        log.warning("%s: waiting for approval: run `fedbucket approve`", federation, extra={"fields": fields})
+    _copy(parent, member.state, proposal_key(federation))  # last: it marks the copy as complete
+    return read_settings(member.state, federation)
+
+
+def copy_status(member: Member, federation: str) -> None:
+    """Copy a study's opening, its stop request and the rejections of this client's updates, where they exist."""
+    parent = member.open_parent(federation)
+    rejections = [info.key for info in parent.list(keys.Rejection.prefix(federation=federation, client=member.id))]
+    for key in (str(keys.Opening(federation)), str(keys.Stop(federation)), *rejections):
+        with suppress(NotFound):
+            _copy(parent, member.state, key)
+
+
+def copy_ending(member: Member, finished: Finished, federation: str) -> None:
+    """Copy a study's final model, and then its ending; raises DifferentContent if the model is not the named one."""
+    parent, key = member.open_parent(federation), str(keys.Model(federation, finished.round))
+    if not exists(member.state, key):
+        if sha256(model := parent.read(key, limit=ANY_SIZE)) != finished.sha256:
+            raise DifferentContent(f"{key} in {parent.url} does not have the SHA-256 that finished.json names")
+        with suppress(AlreadyExists):
+            member.state.create(key, model)
+    _copy(parent, member.state, str(keys.Finished(federation)))
+
+
+def _copy(source: Store, target: Store, key: str) -> None:
+    if not exists(target, key):
+        with suppress(AlreadyExists):
+            target.create(key, source.read(key))

@@ -1,0 +1,52 @@
+"""What a member of a consortium works with, besides what every client has."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from fedbucket.client.rounds import Client
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import ConsentRefused
+from fedbucket.exchange.settings import Agreement, Membership
+from fedbucket.exchange.stores import PrunableStore, Store
+
+
+@dataclass(frozen=True)
+class Member:
+    """A client that has joined one or more consortiums.
+
+    Attributes:
+        approvals: where people record their decisions. Functions can only read it.
+        masking_keys: where the keys of secure aggregation are kept until their study ends.
+        clock: seconds since 1970, by which approvals expire.
+        list_tasks: returns the path of each installed task module, by its SHA-256.
+        has_torch: whether this installation can train PyTorch models.
+    """
+
+    client: Client
+    approvals: Store
+    masking_keys: PrunableStore
+    clock: Callable[[], float]
+    list_tasks: Callable[[], Mapping[str, str]]
+    has_torch: bool
+
+    @property
+    def id(self) -> str:
+        """The client's id."""
+        return self.client.settings.id
+
+    @property
+    def state(self) -> Store:
+        """The client's private state."""
+        return self.client.state
+
+    def membership(self, federation: str) -> Membership:
+        """Return the membership for a study or a consortium's name; raises ConsentRefused if there is none."""
+        consortium = keys.consortium_of(federation) or federation
+        if (membership := self.client.settings.membership_of(consortium)) is None:
+            raise ConsentRefused(f"{self.id} has not joined the consortium {consortium!r}; nothing was sent")
+        return membership
+
+    def open_parent(self, federation: str) -> Store:
+        """Return the parent bucket of a study or a consortium."""
+        membership = self.membership(federation)
+        return self.client.open_parent(Agreement(federation=membership.name, task="", parent=membership.parent))

@@ -1,0 +1,171 @@
+"""A member's side of a study: it relays a person's decision, answers the rounds, and cleans up afterwards.
+
+    public/study.S ─copy─▶ private state ─ a person ─▶ approvals/S ─decide─▶ reservation, masking key,
+    decisions/S (private state) ─▶ updates/C/S/study.decision … public/S/opening ─▶ the rounds of `client.rounds`
+
+Every step can be repeated, and can be interrupted anywhere.
+"""
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from fedbucket.client import rounds
+from fedbucket.client.rounds import Client
+from fedbucket.client.studies.approvals import Approval, check_approval, departure_reason, find_approval, has_ended
+from fedbucket.client.studies.budgets import free_reservations, reserve_cost
+from fedbucket.client.studies.copies import copy_ending, copy_proposal, copy_status
+from fedbucket.client.studies.member import Member
+from fedbucket.client.studies.private_keys import create_masking_key, read_signing_key
+from fedbucket.client.studies.tasks import find_task, installed_here, record_installed
+from fedbucket.client.studies.terms import study_client, study_settings
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import Decision, Departure, Opening, list_studies
+from fedbucket.exchange.documents import find
+from fedbucket.exchange.endings import ending
+from fedbucket.exchange.errors import AlreadyExists, ConsentRefused
+from fedbucket.exchange.records import Finished
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.stores import Store, exists
+from fedbucket.exchange.waking.events import ObjectCreated
+
+log = logging.getLogger(__name__)
+
+_UNSIGNED = "0" * 128
+
+
+def handle(member: Member, event: ObjectCreated) -> None:
+    """Do what a new object in the client's inbox asks for, in a study or in a stand-alone federation."""
+    federation = getattr(keys.parse(event.key), "federation", "")
+    if keys.consortium_of(federation) is None:
+        rounds.handle(member.client, event)
+    elif (client := prepare_study(member, federation)) is not None:
+        rounds.handle(client, event)
+
+
+def sweep(member: Member) -> None:
+    """Advance every stand-alone federation and every study; raises an ExceptionGroup if some failed."""
+    begun = member.client.pace.clock()
+    failures: list[Exception] = []
+    with _collected(failures):
+        clean_up(member)  # first: it needs no parent, and training may use up the time
+    running: list[Client] = []
+    for membership in member.client.settings.consortium:
+        with _collected(failures):
+            record_installed(member, membership.name)
+            for federation in list_open_studies(member, membership.name):
+                with _collected(failures):
+                    if not close_if_finished(member, federation) and (client := prepare_study(member, federation)):
+                        running.append(client)
+    for client in (member.client, *running):
+        for agreement in client.settings.agreement:
+            with _collected(failures):
+                rounds.sweep_federation(client, agreement, begun)
+    if failures:
+        raise ExceptionGroup("sweep", failures)
+
+
+def list_open_studies(member: Member, consortium: str) -> list[str]:
+    """Return the studies in the parent bucket that the member has not closed."""
+    studies = list_studies(member.open_parent(consortium), consortium)
+    return [name for name in studies if not exists(member.state, str(keys.Closed(name)))]
+
+
+def prepare_study(member: Member, federation: str) -> Client | None:
+    """Copy a study, relay the decision on it, and return the client for its rounds; None if there are none to answer.
+
+    Raises:
+        ConsentRefused: the study is not what was approved, or its task is not installed. Nothing was charged.
+        BudgetExceeded, LedgerError: the study's cost could not be reserved.
+    """
+    settings = copy_proposal(member, federation)
+    if settings.entry(member.id) is None or exists(member.state, str(keys.Closed(federation))):
+        return None
+    copy_status(member, federation)
+    opening = find(member.state, str(keys.Opening(federation)), Opening)
+    if (approval := find_approval(member, federation)) is None:
+        return None
+    if opening is None:
+        _send_decision(member, settings, approval)
+    if reason := departure_reason(member, federation, approval):
+        departure = Departure(federation=federation, client=member.id, reason=reason)
+        _create_once(member.open_parent(federation), str(keys.Departure(federation, member.id)), departure.to_bytes())
+        return None
+    if approval.answer != "ready" or opening is None or member.id not in opening.ready:
+        return None
+    return study_client(member, settings, approval, opening)
+
+
+def close_if_finished(member: Member, federation: str) -> bool:
+    """If a study has ended, delete its key, free its reservation and copy its result; return whether it has."""
+    if (finished := find(member.open_parent(federation), str(keys.Finished(federation)), Finished)) is None:
+        return False
+    member.masking_keys.remove(str(keys.MaskingKey(federation)))  # first: nothing below may keep it alive
+    if copy_proposal(member, federation).entry(member.id) is not None:
+        copy_status(member, federation)
+        copy_ending(member, finished, federation)
+        fields = {"event_type": "study_closed", "federation": federation, "reason": finished.reason}
+        log.info("%s: study closed: %s", federation, ending(finished.round, finished.reason), extra={"fields": fields})
+    _create_once(member.state, str(keys.Closed(federation)), finished.to_bytes())
+    clean_up(member)
+    return True
+
+
+def clean_up(member: Member) -> None:
+    """Delete the masking key and free the reservation of every study in which the client releases nothing more."""
+    for info in list(member.masking_keys.list("")):
+        if isinstance(key := keys.parse(info.key), keys.MaskingKey) and has_ended(member, key.federation):
+            member.masking_keys.remove(info.key)
+    free_reservations(member)
+
+
+def _send_decision(member: Member, settings: FederationSettings, approval: Approval) -> None:
+    """Upload the client's one signed decision. It is kept first, so that every attempt uploads the same one."""
+    parent, key = member.open_parent(settings.name), str(keys.Decision(settings.name, member.id))
+    if exists(parent, key):
+        return
+    kept = str(keys.KeptDecision(settings.name))
+    if not exists(member.state, kept):
+        _create_once(member.state, kept, _decide(member, settings, approval).to_bytes())
+    decision = Decision.from_bytes(member.state.read(kept), kept)
+    if decision.client != member.id:
+        raise ConsentRefused(f"{member.state.url} is the private state of {decision.client}: give each client its own")
+    _create_once(parent, key, decision.to_bytes())
+    log.info("%s: sent the decision: %s", settings.name, decision.answer)
+
+
+def _decide(member: Member, settings: FederationSettings, approval: Approval) -> Decision:
+    """Return the signed decision. Before it says "ready", the cost is reserved and the masking key exists."""
+    check_approval(member, settings, approval)
+    answer, masking_key = approval.answer, None
+    if answer == "ready" and departure_reason(member, settings.name, approval):
+        answer = "declined"
+    if answer == "ready":
+        study_settings(member, settings, find_task(installed_here(member), settings), approval.other_budget)
+        reserve_cost(member, settings, approval)
+        if settings.secure_aggregation is not None:
+            masking_key = create_masking_key(member.masking_keys, settings.name, member.client.random_bytes)
+    decision = Decision(
+        federation=settings.name,
+        client=member.id,
+        settings_sha256=settings.sha256,
+        answer=answer,
+        masking_key=masking_key,
+        signature=_UNSIGNED,
+    )
+    signing_key = read_signing_key(member.state, member.membership(settings.name).name)
+    return decision.model_copy(update={"signature": signing_key.sign(decision.signed_text).hex()})
+
+
+def _create_once(store: Store, key: str, data: bytes) -> None:
+    if not exists(store, key):
+        with suppress(AlreadyExists):
+            store.create(key, data)
+
+
+@contextmanager
+def _collected(failures: list[Exception]) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - one study must not hold up the others
+        failures.append(error)

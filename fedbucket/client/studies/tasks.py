@@ -1,0 +1,71 @@
+"""The task modules that a member has installed. A study names one by its digest, and never delivers code."""
+
+from contextlib import suppress
+from pathlib import Path
+
+from fedbucket.client.studies.member import Member
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import Document, find, sha256
+from fedbucket.exchange.errors import AlreadyExists, ConsentRefused
+from fedbucket.exchange.settings import FederationSettings, Sha256
+from fedbucket.exchange.stores import Store
+
+BUILT_IN_TASK = "table"
+
+
+class Installed(Document):
+    """`installed/N.json`: what a deployment can run, for approvers who cannot see its package.
+
+    Attributes:
+        tasks: the path of each module, by its SHA-256.
+    """
+
+    tasks: dict[Sha256, str]
+    has_torch: bool
+
+
+def list_task_files(folder: Path) -> dict[str, str]:
+    """Return the relative path of each Python module in `folder` and in `folder`/tasks, by its SHA-256."""
+    files = [path for place in (folder, folder / "tasks") for path in sorted(place.glob("*.py")) if path.is_file()]
+    return {sha256(path.read_bytes()): path.relative_to(folder).as_posix() for path in files}
+
+
+def installed_here(member: Member) -> Installed:
+    """Return what this process can run."""
+    return Installed(tasks=dict(member.list_tasks()), has_torch=member.has_torch)
+
+
+def find_task(installed: Installed, settings: FederationSettings) -> str:
+    """Return the task of a study as an agreement names it; raises ConsentRefused if it cannot run there."""
+    digest = settings.study.task_sha256 if settings.study else None
+    if not settings.uses_sums and not installed.has_torch:
+        raise ConsentRefused(
+            f"{settings.name} trains with PyTorch, which this client lacks: install 'fedbucket[client]', or build the "
+            "function with `fedbucket package --task` instead of --tables"
+        )
+    if digest is not None and digest not in installed.tasks:
+        raise ConsentRefused(
+            f"{settings.name} needs the task module with SHA-256 {digest}, which is not installed or has changed. Get "
+            "it from the parent and review it. Then put it in tasks/ beside client.toml, or upload a package that "
+            "`fedbucket package --task` has built with it"
+        )
+    return installed.tasks[digest] if digest else BUILT_IN_TASK
+
+
+def record_installed(member: Member, consortium: str) -> None:
+    """Record in private state what this deployment can run, if that has changed."""
+    count, last = _read_last(member.state, consortium)
+    if (current := installed_here(member)) != last:
+        with suppress(AlreadyExists):  # another instance was first; the next sweep compares again
+            member.state.create(str(keys.Installed(consortium, count)), current.to_bytes())
+
+
+def read_installed(state: Store, consortium: str) -> Installed | None:
+    """Return what the deployment recorded last; None before its first sweep."""
+    return _read_last(state, consortium)[1]
+
+
+def _read_last(state: Store, consortium: str) -> tuple[int, Installed | None]:
+    listed = [keys.parse(info.key) for info in state.list(keys.Installed.prefix(consortium=consortium))]
+    last = max((key for key in listed if isinstance(key, keys.Installed)), default=None)
+    return (last.number + 1, find(state, str(last), Installed)) if last else (0, None)
