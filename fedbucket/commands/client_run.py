@@ -4,6 +4,7 @@ import logging
 import os
 import signal
 import tempfile
+import time
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
@@ -12,12 +13,14 @@ from types import FrameType
 
 import click
 
-from fedbucket.client.deployment import deployed
+from fedbucket.client.deployment import deployed, member_of
+from fedbucket.client.rounds import Client
 from fedbucket.commands.client_evaluate import evaluate, in_words
-from fedbucket.commands.terminal import FILE, heed_sigterm, plain_errors
+from fedbucket.commands.terminal import FILE, UNTIL, heed_sigterm, plain_errors
+from fedbucket.exchange import keys
 from fedbucket.exchange.endings import FAILED
 from fedbucket.exchange.errors import FedbucketError, SettingsError
-from fedbucket.exchange.settings import FederationSettings, read_client
+from fedbucket.exchange.settings import ClientSettings, FederationSettings, read_client
 from fedbucket.extras import require_extra
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.operations.client_loop import Participation
@@ -36,12 +39,13 @@ _EVERY = 60  # seconds: little beside a round's deadline, and some ten thousand 
     type=click.Path(file_okay=False, path_type=Path),
     help="The folder for final models  [default: models/ beside CLIENT]",
 )
-def command(client: Path, once: bool, every: int, out: Path | None) -> None:
+@UNTIL
+def command(client: Path, once: bool, every: int, out: Path | None, until: str | None = None) -> None:
     """Take part in all agreed federations from this machine.
 
     CLIENT is a client.toml with `state`, and with `parent` in every agreement. Only outbound connections are made. When
     a federation ends, its model is saved in OUT/FEDERATION and, without --once, evaluated. Rerun to resume after an
-    interruption.
+    interruption. A member of a consortium keeps polling for new studies, unless --once or --until is given.
 
     Exits with 0 when all federations have finished, 1 if one was refused or ended without a usable model, 4 if all of
     the client's answers to one were rejected or withdrawals, 130 after Ctrl-C and 143 after SIGTERM. With
@@ -54,35 +58,56 @@ def command(client: Path, once: bool, every: int, out: Path | None) -> None:
     with plain_errors():
         try:
             with tempfile.TemporaryDirectory() as data:
-                status = _participate(client, Path(data), once, every, out or client.resolve().parent / "models")
+                status = _participate(client, Path(data), once, every, out or client.resolve().parent / "models", until)
         except _Terminated:
             raise SystemExit(_TERMINATED) from None
         raise SystemExit(status)
 
 
-def _participate(client: Path, data: Path, once: bool, every: int, out: Path) -> int:
-    settings = read_client(client)
-    if not settings.agreement:
+def _participate(client: Path, data: Path, once: bool, every: int, out: Path, until: str | None) -> int:
+    settings, folder = read_client(client), client.resolve().parent
+    if not settings.agreement and not settings.consortium:
         raise SettingsError(str(client), ["agreement: expected at least one: a federation to take part in"])
     if any(agreement.task not in BUILT_IN for agreement in settings.agreement):
         require_extra("client")
-    own = deployed(settings, client.resolve().parent, data, str(client), is_function=False, environment=os.environ)
-
-    def at_end(federation: str) -> str:
-        return in_words(evaluate(settings, client.resolve().parent, federation))
-
+    study = _full_study_name(settings, until) if until else None
+    own = deployed(settings, folder, data, str(client), is_function=False, environment=os.environ)
     if once:
         own = replace(own, pace=replace(own.pace, told_to_end=heed_sigterm()))
-    participation = Participation(
-        own,
-        alone=not once,
-        at_end=None if once else at_end,
-        save_model=partial(save_final_model, settings, out),
-        check_libraries=_require_libraries,
-    )
-    if once:
-        return participation.once()
-    return participation.outcome_status if participation.go_on(every) else FAILED
+
+    def participate(acting: Client) -> Participation:
+        return Participation(
+            acting,
+            alone=not once,
+            at_end=None if once else lambda federation: in_words(evaluate(acting.settings, folder, federation)),
+            save_model=partial(save_final_model, acting.settings, out),
+            check_libraries=_require_libraries,
+        )
+
+    participation = participate(own)
+    if not settings.consortium:
+        if once:
+            return participation.once()
+        return participation.outcome_status if participation.go_on(every) else FAILED
+    from fedbucket.operations.member_loop import MemberLoop  # needs the extra "secure"
+
+    loop = MemberLoop(member_of(own, folder, str(client)), participate)
+    while True:
+        stand_alone, status = participation.once(), loop.poll()
+        if study is not None and (ended := loop.status_of(study)) is not None:
+            return ended
+        if once:
+            return stand_alone or status
+        time.sleep(every)
+
+
+def _full_study_name(settings: ClientSettings, study: str) -> str:
+    if settings.membership_of(keys.consortium_of(study)) is not None:
+        return study
+    if len(settings.consortium) != 1 or keys.consortium_of(study):
+        joined = ", ".join(membership.name for membership in settings.consortium) or "none"
+        raise SettingsError("--until", [f"expected CONSORTIUM.STUDY, got {study!r}; consortiums joined: {joined}"])
+    return keys.study_name(settings.consortium[0].name, study)
 
 
 def _require_libraries(settings: FederationSettings) -> None:

@@ -7,11 +7,11 @@ from pathlib import Path
 import click
 
 from fedbucket.aggregator.deployment import deployed
-from fedbucket.commands.terminal import plain_errors
+from fedbucket.commands.terminal import UNTIL, plain_errors
 from fedbucket.exchange.endings import FAILED
 from fedbucket.exchange.errors import StoreUnavailable
 from fedbucket.exchange.settings import ParentSettings, read_toml, validate
-from fedbucket.operations.parent_loop import list_finished, report_outcomes, run_parent
+from fedbucket.operations.parent_loop import find_study, list_finished, report_federations, report_outcomes, run_parent
 
 _EVERY = 60  # seconds
 
@@ -20,12 +20,14 @@ _EVERY = 60  # seconds
 @click.argument("parent")
 @click.option("--once", is_flag=True, help="Poll once and exit, for cron.")
 @click.option("--every", type=click.IntRange(min=1), default=_EVERY, show_default=True, help="Seconds between polls.")
-def command(parent: str, once: bool, every: int) -> None:
+@UNTIL
+def command(parent: str, once: bool, every: int, until: str | None = None) -> None:
     """Run the aggregator without cloud functions.
 
     PARENT is the URL of a parent bucket, for example on S3-compatible storage, or a parent.toml. Each poll records new
     updates, closes the rounds that are ready and aggregates them. It can run beside cloud functions, and it resumes
-    after an interruption.
+    after an interruption. With a consortium in the bucket it keeps polling for new studies, unless --once or --until
+    is given.
 
     Exits with 0 when every federation in the bucket has finished, and with 1 when all unfinished ones are blocked by
     errors that a retry cannot fix. With --once, exits with 1 if anything failed. A federation that ended badly gives
@@ -39,6 +41,8 @@ def command(parent: str, once: bool, every: int) -> None:
         finished_before = []
         with suppress(StoreUnavailable):  # the polls report it, and retry
             finished_before = list_finished(aggregator.store)
-        if not run_parent(aggregator, once=once, every=every):
+        if not run_parent(aggregator, once=once, every=every, until=until):
             raise SystemExit(FAILED)
+        if until is not None and (study := find_study(aggregator.store, until)) is not None:
+            raise SystemExit(report_federations(aggregator.store, [study]))
         raise SystemExit(report_outcomes(aggregator.store, finished_before))

@@ -6,6 +6,7 @@ from fedbucket.aggregator.rounds import Parent, request_stop
 from fedbucket.commands.terminal import FEDERATION, is_interactive, plain_errors
 from fedbucket.exchange.endings import ending
 from fedbucket.exchange.errors import AccessDenied, NotFound
+from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.public import final_reason, newest_model, open_model, read_settings
 from fedbucket.exchange.settings import ParentSettings
 from fedbucket.exchange.stores import Store, open_store
@@ -53,6 +54,8 @@ def command(parent: str, federation: str | None, yes: bool) -> None:
 def _describe_ending(store: Store, name: str) -> str | None:
     """Return how the federation ended; None while it runs."""
     if (newest := newest_model(store, name)) is None:
+        if consortium_of(name):
+            return None
         raise NotFound(f"{name} in {store.url} has settings but no model yet: it was not started")
     reason = final_reason(open_model(store, name, newest))
     return ending(newest, reason) if reason else None

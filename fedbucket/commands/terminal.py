@@ -40,6 +40,9 @@ class TableSource(click.Path):
 TABLE = TableSource(exists=True, path_type=Path)
 TASK = TaskFile(exists=True, dir_okay=False, path_type=Path)
 FEDERATION = click.option("--federation", metavar="NAME", help="Federation name, if the bucket holds several.")
+UNTIL = click.option(
+    "--until", metavar="STUDY", help="In a consortium: exit when this study has ended, with its status."
+)
 
 _TOLD_TO_END = (
     "terminating: training saves a checkpoint at its next step, but a task's own train() will restart; "

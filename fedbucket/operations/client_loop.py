@@ -83,9 +83,18 @@ class Participation:
         while self._waiting:
             time.sleep(every)
             self.look()
-        for name in self._ended:  # last: a model to compare with is trained for it, and others have deadlines
-            self._evaluate(name)
+        self.evaluate_ended()  # last: a model to compare with is trained for it, and others have deadlines
         return not self._refused
+
+    @property
+    def has_refused(self) -> bool:
+        """Whether a federation is skipped, because of an error that a person must fix."""
+        return bool(self._refused)
+
+    def evaluate_ended(self) -> None:
+        """Log how good the model of each finished federation is on this client's data."""
+        for name in self._ended:
+            self._evaluate(name)
 
     def once(self) -> int:
         """Look once; return the exit status, which is about the client's own last answers.

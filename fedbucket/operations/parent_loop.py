@@ -4,15 +4,16 @@ import logging
 import re
 import time
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass, replace
-from typing import Any, cast
+from dataclasses import dataclass
 
 from fedbucket.aggregator import inspection, rounds
 from fedbucket.aggregator.rounds import Parent
+from fedbucket.aggregator.studies import open_study
 from fedbucket.exchange import keys
-from fedbucket.exchange.endings import AS_INTENDED, ending
-from fedbucket.exchange.errors import FedbucketError, StoreUnavailable, VersionMismatch
-from fedbucket.exchange.public import final_reason, newest_model, open_model
+from fedbucket.exchange.consortium import list_member_lists
+from fedbucket.exchange.endings import AS_INTENDED, Outcome, ending
+from fedbucket.exchange.errors import FedbucketError, SettingsError, StoreUnavailable, VersionMismatch
+from fedbucket.exchange.public import final_reason, list_federations, newest_model, open_model, read_settings
 from fedbucket.exchange.stores import Store, exists
 from fedbucket.extras import own_errors
 
@@ -30,10 +31,13 @@ class Failure:
     is_permanent: bool
 
 
-def run_parent(parent: Parent, *, once: bool, every: float, sleep: Callable[[float], None] = time.sleep) -> bool:
+def run_parent(
+    parent: Parent, *, once: bool, every: float, sleep: Callable[[float], None] = time.sleep, until: str | None = None
+) -> bool:
     """Poll until every federation has finished, or once; return whether the last poll had no failure.
 
-    A federation that is blocked by a permanent error is reported and does not stop the others.
+    A federation that is blocked by a permanent error is reported and does not stop the others. A bucket with a
+    consortium is polled without end, for further studies, or until the study `until` has finished.
 
     Raises:
         FedbucketError: every unfinished federation is blocked by an error that a retry cannot fix.
@@ -42,13 +46,14 @@ def run_parent(parent: Parent, *, once: bool, every: float, sleep: Callable[[flo
     while True:
         try:
             unfinished = _poll(parent, announced)
+            is_done = _is_done(parent.store, until, bool(announced) and not unfinished)
         except StoreUnavailable as error:
             log.warning("%s; retrying at the next poll", error)
             is_clean = False
         else:
             _report_failures(unfinished)
             is_clean = not any(unfinished.values())
-            if announced and not unfinished:
+            if is_done:
                 return True
         if once:
             return is_clean
@@ -57,6 +62,7 @@ def run_parent(parent: Parent, *, once: bool, every: float, sleep: Callable[[flo
 
 def finish_stopped(parent: Parent, name: str) -> None:
     """Commit the final model of a federation whose stop was requested, unless a frozen cohort must end first."""
+    open_study(parent.store, read_settings(parent.store, name))
     round_ = newest_model(parent.store, name) or 0
     is_final = final_reason(open_model(parent.store, name, round_)) is not None
     if not is_final and not exists(parent.store, str(keys.Cohort(name, round_))):
@@ -66,9 +72,24 @@ def finish_stopped(parent: Parent, name: str) -> None:
         rounds.publish(parent, name, round_)
 
 
+def find_study(store: Store, study: str) -> str | None:
+    """Return the federation that `study` names, with or without its consortium; None if there is none yet."""
+    names = list_federations(store)
+    found = [study] if study in names else [name for name in names if name.partition(".")[2] == study]
+    if len(found) > 1:
+        raise SettingsError(study, [f"expected one study, got {' and '.join(found)}: give its full name"])
+    return found[0] if found else None
+
+
+def _is_done(store: Store, until: str | None, all_finished: bool) -> bool:
+    if until is not None:
+        return (name := find_study(store, until)) is not None and exists(store, str(keys.Finished(name)))
+    return all_finished and not any(list_member_lists(store, folder) for folder in store.folders())
+
+
 def list_finished(store: Store) -> list[str]:
     """Return the names of the finished federations in a bucket."""
-    return [name for name in store.folders() if exists(store, str(keys.Finished(name)))]
+    return [name for name in list_federations(store) if exists(store, str(keys.Finished(name)))]
 
 
 def report_outcomes(store: Store, finished_before: Collection[str]) -> int:
@@ -79,27 +100,36 @@ def report_outcomes(store: Store, finished_before: Collection[str]) -> int:
     """
     finished = list_finished(store)
     names = [name for name in finished if name not in finished_before]
-    started = [name for name in store.folders() if exists(store, str(keys.Settings(name)))]
+    started = list_federations(store)
     if not names and finished and set(started) <= set(finished):
         names = [max(finished, key=lambda name: store.stat(str(keys.Finished(name))).created)]
+    return report_federations(store, names)
+
+
+def report_federations(store: Store, names: Collection[str]) -> int:
+    """Log what went wrong in these finished federations, and return the worst exit status."""
     worst = AS_INTENDED
     for name in names:
         if (outcome := inspection.status(store, name).outcome) and outcome.exit_status != AS_INTENDED:
-            log.error("%s: %s", name, outcome.warning or ending(outcome.rounds, outcome.reason))
+            log.error("%s: %s", name, _describe_failure(outcome))
             worst = max(worst, outcome.exit_status)
     return worst
+
+
+def _describe_failure(outcome: Outcome) -> str:
+    how = ending(outcome.rounds, outcome.reason)
+    return outcome.warning if outcome.warning and outcome.rounds else ". ".join(filter(None, [how, outcome.warning]))
 
 
 def _poll(parent: Parent, announced: dict[str, int | None]) -> dict[str, list[Failure]]:
     """Advance every federation, and log new models; return the failures of each federation that is not done."""
     unfinished = {}
-    for name in list(parent.store.folders()):
-        if not exists(parent.store, str(keys.Settings(name))):
-            continue
+    for name in list_federations(parent.store):
         failures = _sweep_federation(parent, name)
         newest = newest_model(parent.store, name)
         if announced.get(name, -1) != newest:
-            log.info("%s: %s", name, "not started yet" if newest is None else f"model {newest} is published")
+            waiting = "waiting for approvals" if keys.consortium_of(name) else "not started yet"
+            log.info("%s: %s", name, waiting if newest is None else f"model {newest} is published")
         announced[name] = newest
         if failures or not exists(parent.store, str(keys.Finished(name))):
             unfinished[name] = failures
@@ -107,9 +137,8 @@ def _poll(parent: Parent, announced: dict[str, int | None]) -> dict[str, list[Fa
 
 
 def _sweep_federation(parent: Parent, name: str) -> list[Failure]:
-    view = cast(Store, _OneFederation(parent.store, name))
     try:
-        rounds.sweep(replace(parent, store=view), f"timer:{time.time()}")
+        rounds.sweep(parent, f"timer:{time.time()}", only=[name])
     except ExceptionGroup as group:
         return list(dict.fromkeys(_flatten(group, in_inbox=False)))
     return []
@@ -152,17 +181,3 @@ def _report_failures(unfinished: dict[str, list[Failure]]) -> None:
                 log.error("%s: %s; this federation is blocked until that is fixed", name, each.message)
             else:
                 log.warning("%s: %s; retrying at the next poll", name, each.message)
-
-
-@dataclass(frozen=True)
-class _OneFederation:
-    """A view of the bucket that lists one federation, so that a sweep's failures belong to it."""
-
-    store: Store
-    name: str
-
-    def folders(self) -> Iterator[str]:
-        yield self.name
-
-    def __getattr__(self, attribute: str) -> Any:
-        return getattr(self.store, attribute)

@@ -36,7 +36,7 @@ def removable(store: Store, federation: str, before: int) -> dict[int, list[Obje
     newest: dict[str, int] = {}
     for info in store.list(keys.all_updates(federation)):
         match keys.parse(info.key):
-            case keys.Answer(_, client, round_, withdrawn=False):
+            case keys.Answer(name, client, round_, withdrawn=False) if name == federation:
                 found[round_].append(info)
                 newest[client] = max(round_, newest.get(client, 0))
     kept = set() if exists(store, str(keys.Finished(federation))) else set(newest.values())

@@ -9,10 +9,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.aggregator import rounds
+from fedbucket.aggregator.studies import propose
 from fedbucket.client.privacy.floor import noise_in_words, refuse_unreachable_tolerance
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.table_sums import task_mismatch
 from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import list_member_lists
 from fedbucket.exchange.errors import DifferentContent, InvalidTensorFile, SettingsError, TaskError
 from fedbucket.exchange.public import BASE, read_settings
 from fedbucket.exchange.settings import FederationSettings, differences
@@ -213,7 +215,11 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> list[str]
         raise SettingsError(settings.name, [told])
     for warning in unused_settings(settings):
         log.warning("warning: %s", warning)
+    if settings.study is None and list_member_lists(store, settings.name):
+        raise SettingsError("name", [f"{settings.name} is a consortium in {store.url}: choose another name"])
     try:
+        if settings.study is not None:
+            return propose(store, settings, model)
         rounds.start(store, settings, model)
     except DifferentContent as error:
         raise DifferentContent(

@@ -7,12 +7,11 @@ from fedbucket.aggregator.inspection import Status
 from fedbucket.client.ledger.chain import Charge, Genesis
 from fedbucket.client.ledger.forecast import describe_shortfall
 from fedbucket.client.ledger.ledger import refuse_other_unit
-from fedbucket.exchange import keys
 from fedbucket.exchange.endings import AS_INTENDED, ending
 from fedbucket.exchange.errors import FedbucketError, NotFound
-from fedbucket.exchange.public import newest_model, read_settings
+from fedbucket.exchange.public import list_federations, newest_model, read_settings
 from fedbucket.exchange.settings import Agreement, ClientSettings
-from fedbucket.exchange.stores import Store, exists, open_store
+from fedbucket.exchange.stores import Store, open_store
 from fedbucket.runs.watch import status_of
 
 State = Literal["not started", "running", "stopping", "finished", "stopped", "failed", "unreadable"]
@@ -40,7 +39,7 @@ class Study:
 
 def list_bucket_studies(store: Store) -> list[Study]:
     """Return every federation in a parent bucket, by name."""
-    return [read_study(store, name) for name in sorted(store.folders()) if exists(store, str(keys.Settings(name)))]
+    return [read_study(store, name) for name in sorted(list_federations(store))]
 
 
 def read_study(store: Store, name: str) -> Study:

@@ -36,7 +36,7 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
     limited = not can_read_rounds(store, federation)
     prefix = keys.public(federation) if limited else keys.everything(federation)
     parsed = ((keys.parse(info.key), info) for info in store.list(prefix))
-    objects = {key: info for key, info in parsed if key is not None}
+    objects = {key: info for key, info in parsed if key is not None and getattr(key, "federation", None) == federation}
     rounds = [] if limited else [_line(store, settings, round_, objects) for round_ in range(newest)]
     return _summary(store, settings, newest, objects, limited) | read_assessment(store, settings, newest), rounds
 

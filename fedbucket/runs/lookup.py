@@ -8,7 +8,7 @@ from typing import Any
 
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import AccessDenied, RunStopped, SettingsError
-from fedbucket.exchange.public import newest_model, read_settings
+from fedbucket.exchange.public import list_federations, newest_model, read_settings
 from fedbucket.exchange.stores import ANY_SIZE, PrunableStore, exists, open_store
 from fedbucket.learners.scores import Scores, together
 from fedbucket.report.bucket import read_bucket
@@ -54,14 +54,19 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
             ],
         )
     store = open_store(run) if "://" in run else RunFolder(run_path(run)).parent
-    if federation and re.fullmatch(keys.FEDERATION, federation) and exists(store, str(keys.Settings(federation))):
+    if (
+        federation
+        and re.fullmatch(keys.FEDERATION_OR_STUDY, federation)
+        and exists(store, str(keys.Settings(federation)))
+    ):
         return store, federation  # without listing the bucket, which a client may not do
     try:
-        folders = list(store.folders())
+        folders = list_federations(store)
     except (AccessDenied, PermissionError) as error:
         advice = f"{federation} was not found" if federation else "name the federation with --federation"
+        advice += " (a study goes by CONSORTIUM.STUDY)"
         raise AccessDenied(f"{error}\nThe bucket cannot be listed with these credentials: {advice}") from error
-    found = [name for name in folders if federation in (None, name) and exists(store, str(keys.Settings(name)))]
+    found = [name for name in folders if federation in (None, name, name.partition(".")[2])]
     if len(found) > 1:
         raise SettingsError(run, [f"holds the federations {', '.join(found)}: name one with --federation"])
     if not found:

@@ -1,0 +1,112 @@
+"""A member of a consortium on its own machine: polls for studies, relays decisions and takes part."""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from fedbucket.aggregator.public_view import public_outcome
+from fedbucket.client.rounds import Client
+from fedbucket.client.studies import relay
+from fedbucket.client.studies.approvals import departure_reason, find_approval
+from fedbucket.client.studies.member import Member
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import find
+from fedbucket.exchange.endings import AS_INTENDED, FAILED
+from fedbucket.exchange.errors import FedbucketError, StoreUnavailable
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.records import Finished
+from fedbucket.exchange.stores import exists
+from fedbucket.exchange.visible import visible
+from fedbucket.operations.client_loop import Participation
+
+log = logging.getLogger(__name__)
+
+
+class MemberLoop:
+    """A member's part in all studies of its consortiums, including those that start later.
+
+    Args:
+        participate: returns what answers the rounds of one study, given that study's client.
+
+    Attributes:
+        statuses: the exit status of each study that has ended while this object polled.
+    """
+
+    def __init__(self, member: Member, participate: Callable[[Client], Participation]) -> None:
+        self._member = member
+        self._participate = participate
+        self._running: dict[str, Participation] = {}
+        self._errors: dict[str, str] = {}
+        self.statuses: dict[str, int] = {}
+
+    def poll(self) -> int:
+        """Do what is due in every study; return the worst exit status of this poll."""
+        cleaned = self._guarded("clean-up", self._clean_up)
+        names = [membership.name for membership in self._member.client.settings.consortium]
+        return _worst([cleaned, *(self._guarded(name, partial(self._poll_consortium, name)) for name in names)])
+
+    def status_of(self, federation: str) -> int | None:
+        """Return the exit status of a study that has ended, also in an earlier process; None while it has not."""
+        if federation not in self.statuses and exists(self._member.state, str(keys.Closed(federation))):
+            with suppress(StoreUnavailable):
+                finished = find(self._member.state, str(keys.Closed(federation)), Finished)
+                assert finished is not None
+                self.statuses[federation] = self._ending_status(finished, federation)
+        return self.statuses.get(federation)
+
+    def _clean_up(self) -> int:
+        relay.clean_up(self._member)
+        return AS_INTENDED
+
+    def _poll_consortium(self, consortium: str) -> int:
+        studies = relay.list_open_studies(self._member, consortium)
+        return _worst([self._guarded(name, partial(self._poll_study, name)) for name in studies])
+
+    def _poll_study(self, federation: str) -> int:
+        finished = find(self._member.open_parent(federation), str(keys.Finished(federation)), Finished)
+        if finished is None:
+            return self._take_part(federation)
+        status = self._guarded(federation, lambda: self._take_part(federation))  # reports the ending, saves the model
+        relay.close_if_finished(self._member, federation)
+        if (participation := self._running.pop(federation, None)) is not None:
+            participation.evaluate_ended()
+        self.statuses[federation] = _worst([status, self._ending_status(finished, federation)])
+        return self.statuses[federation]
+
+    def _take_part(self, federation: str) -> int:
+        if (client := relay.prepare_study(self._member, federation)) is None:
+            return AS_INTENDED
+        if federation not in self._running:
+            self._running[federation] = self._participate(client)
+        participation = self._running[federation]
+        return FAILED if participation.has_refused else participation.once()
+
+    def _ending_status(self, finished: Finished, federation: str) -> int:
+        """Return how a study ended for this client. One that it did not approve, or left, is not its failure."""
+        approval = find_approval(self._member, federation)
+        if approval is None or approval.answer != "ready":
+            return AS_INTENDED
+        if departure_reason(self._member, federation, None):
+            return AS_INTENDED
+        parent = self._member.open_parent(federation)
+        settings = read_settings(parent, federation)
+        return public_outcome(parent, settings, finished.round, finished.reason, [self._member.id]).exit_status
+
+    def _guarded(self, name: str, step: Callable[[], int]) -> int:
+        """Run a step. An error is logged, once until it changes, and the next poll retries."""
+        try:
+            status = step()
+        except FedbucketError as error:
+            message = f"{type(error).__name__}: {visible(str(error))}"
+            if self._errors.get(name) != message:
+                log.error("%s: %s; retrying at every poll", name, message)
+            self._errors[name] = message
+            return FAILED
+        self._errors.pop(name, None)
+        return status
+
+
+def _worst(statuses: list[int]) -> int:
+    """Return the status that matters most: a failure, then an update that was not averaged, then a pause."""
+    return min(filter(None, statuses), default=AS_INTENDED)
