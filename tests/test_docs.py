@@ -212,13 +212,13 @@ def test_every_test_that_a_page_cites_exists(path: Path) -> None:
 def all_keys() -> Iterator[str]:
     """One key of every kind, with the values that the documents use."""
     values = {"federation": "readmission", "client": "hospital-a", "round": 7, "dataset": "admissions-2024"}
-    for kind in get_args(keys.Key):
-        numbers = {keys.Attempt: 3, keys.Checkpoint: 3, keys.LedgerEntry: 12}
-        arguments = {
-            field.name: numbers[kind] if field.name == "number" else values[field.name]
-            for field in fields(kind)
-            if field.name != "withdrawn"
-        }
+    values |= {"consortium": "cardio", "study": "readmission"}
+    kinds = get_args(keys.Key)
+    for kind in kinds:
+        of_study = {"federation": "cardio.readmission"} if kinds.index(kind) > kinds.index(keys.LedgerEntry) else {}
+        number = {"number": 3 if kind in (keys.Attempt, keys.Checkpoint) else 12}
+        names = [field.name for field in fields(kind) if field.name != "withdrawn"]
+        arguments = {name: (values | of_study | number)[name] for name in names}
         yield str(kind(**arguments))
         if "withdrawn" in {field.name for field in fields(kind)}:
             yield str(kind(**arguments, withdrawn=True))

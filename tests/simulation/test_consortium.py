@@ -1,0 +1,110 @@
+"""Seeded crashes in a consortium's studies: through the ready step, an absence, a withdrawal and a stop.
+
+Any store call of any party may fail or kill its function, before or after it takes effect. Events are reordered,
+duplicated and lost.
+"""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from fedbucket.aggregator import inspection
+from fedbucket.aggregator.rounds import request_stop
+from fedbucket.client.studies import relay
+from fedbucket.client.studies.deciding import record_withdrawal
+from fedbucket.exchange import keys
+from fedbucket.exchange.public import newest_model
+from fedbucket.exchange.stores import exists
+from tests.simulation.mutants import Edit, Mutant
+from tests.support.consortium import DAY, MASKED, TIME_LIMIT, Consortium
+from tests.support.settings import CLIENTS
+from tests.support.watched import Flaky, WatchedStore, tolerated
+
+pytestmark = pytest.mark.lengthy
+ENDINGS = {"absence": {"rounds"}, "stop": {"stopped", "rounds"}, "withdrawal": {"abandoned", "declined", "rounds"}}
+
+
+def step(consortium, random):
+    """Let one function run: for an event, which may be lost or come again, or for a timer."""
+    with tolerated():
+        if consortium.events and random.random() < 0.8:
+            event = consortium.events.pop(random.randrange(len(consortium.events)))
+            consortium.events += [event] * (random.random() < 0.1)
+            if random.random() > 0.1:
+                consortium.deliver(event)
+            return
+        consortium.clock.advance(TIME_LIMIT)
+        if (party := random.choice([*CLIENTS, None])) is None:
+            consortium.sweep_parent()
+        elif party not in consortium.offline:
+            relay.sweep(consortium.member(party))
+
+
+def simulate(seed, accident):
+    random, faults = Random(seed), Flaky(seed, 0.004)
+    consortium = Consortium()
+    settings = consortium.start(rounds=2, **MASKED)
+
+    def run(steps):
+        consortium.watch = lambda store: WatchedStore(store, faults.before, faults.after)
+        for _ in range(steps):
+            step(consortium, random)
+        consortium.watch = lambda store: store
+
+    for client in CLIENTS:
+        run(random.randrange(8))
+        assert not any(consortium.charged_rounds(settings).values()), "somebody paid before all were ready"
+        consortium.approve(settings, client)
+    run(random.randrange(70))
+    before = consortium.charged_rounds(settings)
+    if accident == "absence":
+        consortium.offline.add("cedar")
+        run(20)
+        consortium.clock.advance(5 * DAY)
+        run(20)
+        consortium.offline.clear()
+    elif accident == "stop":
+        request_stop(consortium.bucket, settings)
+    else:
+        record_withdrawal(consortium.member("cedar"), settings.name, "tester")
+    run(30)
+    for _ in range(4):
+        consortium.settle(after=settings.round.deadline)
+    check_invariants(consortium, settings, accident, before)
+    return consortium.ending(settings)
+
+
+def check_invariants(consortium, settings, accident, before):
+    ending, charged = consortium.ending(settings), consortium.charged_rounds(settings)
+    assert ending is not None, f"stuck at model {newest_model(consortium.bucket, settings.name)}"
+    assert ending[0] in ENDINGS[accident]
+    assert {verdict.verdict for verdict in inspection.verify(consortium.bucket, settings.name)} <= {"good"}
+    if accident == "absence":
+        assert charged == {client: [0, 1] for client in CLIENTS}
+        assert inspection.status(consortium.bucket, settings.name).outcome.warning is None
+    for client in {"absence": (), "stop": CLIENTS, "withdrawal": ("cedar",)}[accident]:
+        assert charged[client] == before[client], f"{client} paid after the {accident}"
+    uploads = Counter(key for key, _ in set(consortium.bucket.attempts) if "/updates/" in key)
+    assert max(uploads.values(), default=1) == 1, "two different uploads under one key"
+    consortium.assert_clean()
+    assert all(exists(state, str(keys.Closed(settings.name))) for state in consortium.states.values())
+
+
+@pytest.mark.parametrize("accident", ENDINGS)
+def test_a_study_ends_soundly_under_crashes(accident):
+    endings = {simulate(seed, accident) for seed in range(12)}
+    assert len(endings) > (accident != "absence"), "the accident always struck at the same moment"
+
+
+MUTANTS = {
+    "absence": Edit("fedbucket.aggregator.cohort:close", "age >= settings.longest_wait", "age >= 2 * deadline"),
+    "stop": Edit("fedbucket.client.rounds:_open", " and not is_stopped(parent, settings.name)", ""),
+    "withdrawal": Edit("fedbucket.client.studies.approvals:departure_reason", 'return "withdrawn"', "pass"),
+}
+
+
+@pytest.mark.parametrize("accident", MUTANTS)
+def test_the_simulation_finds_broken_code(accident):
+    with Mutant(accident, (MUTANTS[accident],)).applied(), pytest.raises(AssertionError):
+        [simulate(seed, accident) for seed in range(12)]
