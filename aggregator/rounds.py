@@ -30,6 +30,7 @@ from fedbucket.exchange.errors import AlreadyExists, NotFound
 from fedbucket.exchange.public import (
     disputed,
     final_reason,
+    is_stopped,
     newest_model,
     open_model,
     participants,
@@ -275,14 +276,14 @@ def _freeze(parent: Parent, settings: FederationSettings, round_: int, event_id:
         age = settings.longest_wait if is_far_ahead else opened.age
         asked = participants(parent.store, settings, round_)
         receipts = _receipts(parent, settings, round_)
-        if settings.study is not None and record_departures(
-            parent.store, settings.name, round_, {*asked} - {*receipts}
-        ):
+        if settings.study and record_departures(parent.store, settings.name, round_, {*asked} - {*receipts}):
             receipts = _receipts(parent, settings, round_)
         cohort = close(settings, round_, asked, receipts, age, event_id)
         if settings.study is not None and (cohort is None or cohort.void):
             abandon_if_blocked(parent.store, settings, cohort.absent if cohort and age >= settings.longest_wait else ())
-        if stop := find(parent.store, str(keys.Stop(settings.name)), Stop):
+        if is_stopped(parent.store, settings.name) and (
+            stop := find(parent.store, str(keys.Stop(settings.name)), Stop)
+        ):
             cohort = discard(settings, round_, asked, receipts, event_id, abandoned=bool(stop.missing))
         if cohort is None:
             if age >= settings.round.deadline:

@@ -178,6 +178,7 @@ def test_nothing_but_the_retention_command_removes_an_object() -> None:
     A run's own bucket removes what a loss of power has cut.
     """
     rooms = ("fedbucket/exchange/stores/", "fedbucket/operations/retention.py", "fedbucket/local/bucket.py", "tests/")
+    rooms += ("fedbucket/client/studies/relay.py",)  # masking keys, in a store of their own
     calls = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in sources()

@@ -492,8 +492,8 @@ def test_any_other_setting_gives_another_digest() -> None:
 def test_every_setting_is_tried() -> None:
     paths = [*OTHERS, *(path for path, _ in OTHERS_NOISED), "stop.patience"]
     tried = {path.replace(".0.", ".").replace(".1.", ".") for path in paths}
-    # tests/exchange/test_secure_aggregation.py and tests/tables/test_encoding.py have them.
-    elsewhere = {"secure_aggregation", "client.key", "table"}
+    # tests/exchange/test_secure_aggregation.py, tests/tables/test_encoding.py and tests/studies have them.
+    elsewhere = {"secure_aggregation", "client.key", "table", "study"}
     assert settable(FederationSettings) - {"privacy", "strategy"} - elsewhere == tried
 
 

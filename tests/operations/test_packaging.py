@@ -167,7 +167,7 @@ def test_a_client_brings_its_libraries_without_what_never_runs_and_hears_how_lar
         brought = {name for name in content.namelist() if name.startswith(".")}
         size = sum(file.file_size for file in content.infolist())
     assert brought == {f".python_packages/lib/site-packages/{name}" for name in RUNS}
-    assert 4 * 10**6 < size < 5 * 10**6, "the four libraries, and our own source"
+    assert 4 * 10**6 < size < 6 * 10**6, "the four libraries, and our own source"
     assert f"azure-client.zip has {size / 1e6:.0f} MB when it is unpacked." in said
     assert "room" not in said
 

@@ -192,3 +192,11 @@ def test_an_invalid_decision_counts_as_a_refusal(data):
     consortium.bucket.create(str(keys.Decision(settings.name, "birch")), data or copied)
     consortium.settle()
     assert read_opening(consortium.bucket, settings.name).declined == {"birch": "invalid"}
+
+
+@pytest.mark.parametrize(
+    "change", [{"purpose": "Another"}, {"members_sha256": "2" * 64}, {"task_sha256": "3" * 64}, {"wait": 60}]
+)
+def test_the_approved_digest_covers_every_study_setting(change):
+    consortium = Consortium()
+    assert consortium.settings(study="first").sha256 != consortium.settings("first", terms=change).sha256

@@ -103,7 +103,8 @@ class Consortium:
         """Return a study of all members, private and with everyone in its quorum, unless `sections` say otherwise."""
         clients = sections.pop("clients", [entry.id for entry in self.entries])
         own = {"purpose": "A test", "members_sha256": read_members(self.bucket, NAME).sha256, "task_sha256": TASK}
-        sections = {"privacy": PRIVATE, "quorum": len(clients)} | sections | {"study": own | sections.get("study", {})}
+        own |= sections.pop("terms", {})  # go over the [study] section
+        sections = {"privacy": PRIVATE, "quorum": len(clients), "study": own} | sections
         return federation_settings(clients, name=keys.study_name(NAME, study), **sections)
 
     def start(self, study: str = "first", **sections: Any) -> FederationSettings:
