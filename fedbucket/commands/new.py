@@ -29,7 +29,7 @@ from fedbucket.wording import count
 )
 @click.option("--template", type=click.Choice(list(TEMPLATES)), help="Start from a PyTorch task for images or text.")
 @click.option("--from", "first", type=TABLE, metavar="TABLE…", help="Files, folders or bucket URLs, one per client.")
-@click.argument("others", type=TABLE, nargs=-1, metavar="")
+@click.argument("others", type=TABLE, nargs=-1, metavar="[TABLE]...")
 @click.option(
     "--target", metavar="COLUMN", help="With --from: column to predict  [default: `target`, or the last column]"
 )
