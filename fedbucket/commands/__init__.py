@@ -27,6 +27,8 @@ ROLES: Mapping[str, Mapping[str, str]] = {
         "verify": "verify",
     },
     "Coordinate a federation (parent)": {
+        "invite": "invite",
+        "admit": "admit",
         "start": "start",
         "status": "status",
         "watch": "watch",
@@ -36,6 +38,7 @@ ROLES: Mapping[str, Mapping[str, str]] = {
         "prune": "prune",
     },
     "Take part in a federation (client)": {
+        "join": "join",
         "check": "check",
         "keygen": "keygen",
         "client run": "client_run",

@@ -57,7 +57,7 @@ def federation_from(
         checked = {client: check(source, proposal.table) for client, source in sources.items()}
     unit = "person" if proposal.table.person and proposal.table.uses_sums else "example"
     roster = [
-        f'[[client]]\nid = "{client}"\nexamples = {_declared(file, checked[client], proposal.table, unit)}\n'
+        f'[[client]]\nid = "{client}"\nexamples = {declared_examples(file, checked[client], proposal.table, unit)}\n'
         for client, file in clients.items()
     ]
     contents = {
@@ -125,7 +125,7 @@ def _make_id(name: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", letters).strip("-")[:63].strip("-")
 
 
-def _declared(file: Path | str, checked: Checked, table: Table, unit: str) -> int:
+def declared_examples(file: Path | str, checked: Checked, table: Table, unit: str) -> int:
     """Return how many rows or persons to declare: those to train on, rounded up to tens and to two digits."""
     if not (rows := checked.trained_persons if unit == "person" else checked.trained):
         raise TaskError(f"{file}: expected rows with a value in {table.target!r}, got none to train on")

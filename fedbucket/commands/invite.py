@@ -1,0 +1,88 @@
+"""`fedbucket invite`."""
+
+import os
+import shlex
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fedbucket.commands.terminal import FILE, is_interactive, plain_errors
+from fedbucket.exchange import strict_json
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.invitations import Invitation
+from fedbucket.exchange.settings import FederationSettings, read_federation, validate
+from fedbucket.exchange.stores import open_store
+from fedbucket.models.files import replacing
+from fedbucket.operations.disclosure import list_public_facts
+from fedbucket.operations.membership import create_consortium, draft_consortium
+from fedbucket.operations.start import learned_without_noise
+
+
+@click.command(name="invite")
+@click.argument("federation", type=FILE, required=False)
+@click.option("--parent", required=True, metavar="URL", help="The parent bucket.")
+@click.option("--name", required=True, metavar="CONSORTIUM", help="The consortium's name.")
+@click.option("--endpoint", metavar="URL", help="The S3 endpoint that members use  [default: $AWS_ENDPOINT_URL]")
+@click.option("--cloud-card", type=FILE, help="The parent's Terraform card, for members with cloud functions.")
+@click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="[default: CONSORTIUM.invitation.json]")
+@click.option("--yes", is_flag=True, help="Include a table's schema without asking.")
+def command(
+    federation: Path | None,
+    parent: str,
+    name: str,
+    endpoint: str | None,
+    cloud_card: Path | None,
+    out: Path | None,
+    yes: bool,
+) -> None:
+    """Create a consortium and write its invitation.
+
+    FEDERATION is a draft federation.toml. Its schema and privacy section go into the invitation, so that members can
+    check their data. The invitation holds no secrets, and one file serves all members. Running the command again keeps
+    the consortium and its members.
+    """
+    with plain_errors():
+        draft = _read_draft(federation, yes) if federation else {}
+        store = open_store(parent)
+        members = draft_consortium(store, name, os.urandom)
+        content = {"consortium": name, "id": members.id, "parent": parent, **draft, **_s3_location(parent, endpoint)}
+        invitation = validate(Invitation, content | {"cloud": _read_cloud_card(cloud_card)}, "invitation")
+        out = out or Path(f"{name}.invitation.json")
+        with replacing(out) as file:
+            file.write_bytes(invitation.with_checksum().to_bytes())
+            create_consortium(store, members)
+        click.echo(f"{out}\n\nSend this file to every member. Each one runs:")
+        click.echo(f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE --budget EPSILON")
+
+
+def _read_draft(path: Path, yes: bool) -> dict[str, Any]:
+    """Return the sections of a draft that an invitation holds, after a person has seen what they disclose."""
+    settings: FederationSettings = read_federation(path)
+    if problem := learned_without_noise(settings):
+        raise SettingsError(str(path), [problem])
+    if facts := list_public_facts(settings)[:-1]:  # the last is the roster, which the invitation leaves out
+        click.echo("\n  ".join(["Everyone who gets the invitation will see the following:", *facts]))
+        if is_interactive() and not yes:
+            click.confirm("Include this?", abort=True)
+    return settings.model_dump(mode="json", include={"table", "privacy"})
+
+
+def _s3_location(parent: str, endpoint: str | None) -> dict[str, str | None]:
+    if not parent.startswith("s3://"):
+        if endpoint is not None:
+            raise click.UsageError("--endpoint applies only to an s3:// bucket")
+        return {}
+    endpoint = endpoint or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
+    return {"endpoint": endpoint or None, "region": os.environ.get("AWS_DEFAULT_REGION") or None}
+
+
+def _read_cloud_card(path: Path | None) -> dict[str, Any] | None:
+    if path is None:
+        return None
+    try:
+        if isinstance(card := strict_json.loads(path.read_bytes()), dict):
+            return card
+    except ValueError:
+        pass
+    raise SettingsError(str(path), ["expected the JSON object that `terraform output -json card` prints"])

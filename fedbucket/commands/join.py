@@ -1,0 +1,140 @@
+"""`fedbucket join`."""
+
+import os
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from fedbucket.client.private_state import open_state
+from fedbucket.commands.terminal import FILE, plain_errors
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.invitations import Card, Invitation, read_invitation
+from fedbucket.exchange.stores import Store
+from fedbucket.exchange.visible import visible
+from fedbucket.models.files import replacing
+from fedbucket.operations import joining
+from fedbucket.operations.joining import Draft
+from fedbucket.operations.ledger_index import LedgerIndex
+from fedbucket.scaffold.trial import declared_examples
+
+_PATH = click.Path(dir_okay=False, path_type=Path)
+_POSITIVE = click.FloatRange(min=0, min_open=True)
+
+
+@click.command(name="join")
+@click.argument("invite", type=FILE)
+@click.option("--id", "client_id", metavar="ID", help="Your organisation's id in the consortium.")
+@click.option("--data", metavar="PATH|URL", help="Your table, or what a custom task reads.")
+@click.option("--budget", type=_POSITIVE, metavar="EPSILON", help="The ε that all studies together may spend.")
+@click.option("--delta", type=_POSITIVE, metavar="DELTA", help="The budget's δ  [default: the invitation's, or 1e-5]")
+@click.option(
+    "--unit", type=click.Choice(["example", "person", "client"]), help="What ε protects  [default: the invitation's]"
+)
+@click.option("--examples", type=click.IntRange(1), metavar="N", help="Examples to declare  [default: yours, rounded]")
+@click.option(
+    "--client", type=_PATH, default="client.toml", show_default=True, help="The settings to create or extend."
+)
+@click.option("--state", metavar="PATH|URL", help="Private state  [default: private/ID/state]")
+@click.option("--approvals", metavar="PATH|URL", help="Decisions on studies  [default: private/ID/approvals]")
+@click.option("--masking-keys", metavar="PATH|URL", help="Keys of studies  [default: private/ID/masking-keys]")
+@click.option("--dataset", metavar="NAME", help="The ledger's name in private state  [default: data]")
+@click.option("--new-ledger", is_flag=True, help="Confirm that no earlier ledger covers the persons in these data.")
+@click.option("--out", type=_PATH, help="The card  [default: ID.card.json beside the settings]")
+def command(
+    invite: Path,
+    client_id: str | None,
+    data: str | None,
+    budget: float | None,
+    delta: float | None,
+    unit: str | None,
+    examples: int | None,
+    client: Path,
+    state: str | None,
+    approvals: str | None,
+    masking_keys: str | None,
+    dataset: str | None,
+    new_ledger: bool,
+    out: Path | None,
+) -> None:
+    """Join a consortium and write your card.
+
+    INVITE is the parent's invitation. Checks your data against its draft schema, and creates client.toml, private
+    state, the privacy ledger and a signing key. Nothing is sent, and no study is approved. An existing client.toml
+    keeps its ledger, budget and agreements. Run the command again for a new card after your table has grown.
+    """
+    with plain_errors("secure"):
+        invitation = read_invitation(invite)
+        draft = joining.add_budget(joining.draft_client(client, client_id, data), invitation, budget, delta, unit)
+        draft = draft.with_values({"dataset": dataset} if dataset else {})
+        stores = {"state": state, "approvals": approvals, "masking_keys": masking_keys}
+        joining.add_membership(joining.add_stores(draft, stores), invitation)  # fail before the data are read
+        draft, examples = check_data(draft, invitation, examples)
+        draft = joining.add_membership(joining.add_stores(draft, stores), invitation)
+        private = create_private_state(draft, new_ledger)
+        draft.write()
+        card = joining.sign_card(draft.settings, private, invitation, examples, os.urandom)
+        out = write_card(card, out or client.with_name(f"{card.member.id}.card.json"))
+        click.echo(visible("\n".join(_next_steps(draft, invitation, card, out))))
+
+
+def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tuple[Draft, int]:
+    """Return the draft with the detected `[file]` section, and the examples to declare; raises SettingsError."""
+    settings, table = draft.settings, invitation.table
+    if table is None:
+        if examples is None:
+            raise SettingsError("--examples", ["is missing: the invitation has no schema by which to count them"])
+        return draft, examples
+    draft, fitness = joining.check_data(draft, table)
+    for note in fitness.notes:
+        click.echo(visible(f"note: {note}"))
+    if problems := fitness.problems or [f"{name!r} is missing" for name in fitness.checked.missing_columns]:
+        if not draft.path.exists():
+            draft.write()  # so that the declarations have a place
+        remedy = (
+            f"the data do not fit the invitation's schema. Fix them or {draft.path}, and rerun. No card was written"
+        )
+        raise SettingsError(settings.data, [*problems, remedy])
+    unit = "person" if table.person and invitation.guarantee and invitation.guarantee.unit == "person" else "example"
+    counted = declared_examples(settings.data, fitness.checked, table, unit)
+    click.echo(visible(f"{settings.data} fits the draft schema: {fitness.checked.rows} rows"))
+    return draft, examples or counted
+
+
+def create_private_state(draft: Draft, new_ledger: bool) -> Store:
+    """Create the ledger and the local folders that the settings name, and return the private state."""
+    settings = draft.settings
+    assert settings.state is not None, "the draft has its buckets"
+    state = open_state(settings.state, settings.identity)
+    if (budget := settings.budget) is None:
+        click.echo("No budget was set, so only studies without differential privacy can be approved.")
+    else:
+        is_new = joining.open_ledger(draft, state, LedgerIndex.of_user(os.environ), os.urandom, new_ledger)
+        ledger = "Opened the privacy ledger" if is_new else "Kept the privacy ledger and its charges"
+        click.echo(f"{ledger} in {state.url}. Budget for all studies: ε = {budget.epsilon:g} ({budget.in_words}).")
+    joining.create_folders(settings)
+    return state
+
+
+def write_card(card: Card, path: Path) -> Path:
+    """Write a card, and return its path."""
+    with replacing(path) as file:
+        file.write_bytes(card.to_bytes())
+    return path
+
+
+def _next_steps(draft: Draft, invitation: Invitation, card: Card, out: Path) -> Iterator[str]:
+    client = shlex.quote(str(draft.path))
+    yield f"Wrote {draft.path}. Back up the private state, but never the masking keys."
+    for agreement in draft.settings.agreement:
+        if agreement.parent is None:
+            yield f"warning: `client run` fails on the agreement on {agreement.federation}: add `parent`, or delete it"
+    yield f"\nSend {out} to the parent. Every member will see your id and {card.member.examples} declared examples."
+    if invitation.parent.startswith("s3://"):
+        yield f"Ask the parent for your access key to {invitation.parent}, and set:"
+        location = {"AWS_ENDPOINT_URL": invitation.endpoint, "AWS_DEFAULT_REGION": invitation.region}
+        yield from (f"  export {name}={shlex.quote(value)}" for name, value in location.items() if value)
+        yield "  export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…"
+    yield f"Once admitted, keep `fedbucket client run {client}` running."
+    yield f"Decide on each study with `fedbucket approve {client}`."

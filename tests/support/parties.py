@@ -1,0 +1,96 @@
+"""A parent and hospitals in separate folders, who use the command line in this process."""
+
+import random
+import shlex
+from contextlib import chdir
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+from fedbucket.exchange.consortium import read_members
+from fedbucket.exchange.stores import open_store
+
+DRAFT = """name = "readmission"
+rounds = 2
+[round]
+quorum = 2
+deadline = "2h"
+[privacy]
+mechanism = "ornstein-uhlenbeck"
+unit = "example"
+epsilon = 4.0
+delta = 1e-5
+clip_norm = 1.0
+[table]
+version = 2
+task = "classification"
+target = "readmitted"
+model = "additive"
+[table.columns]
+readmitted = { kind = "category", levels = ["no", "yes"] }
+days = { kind = "numeric", range = [0, 30] }
+[[client]]
+id = "pilot"
+examples = 77
+[[client]]
+id = "pilot-2"
+examples = 77
+"""
+
+
+def write_table(path: Path, seed, rows=150):
+    days = random.Random(seed).choices(range(31), k=rows)
+    lines = ["days,readmitted", *(f"{each},{'yes' if each > 12 else 'no'}" for each in days)]
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("\n".join(lines) + "\n")
+
+
+class Parties:
+    """The consortium "cardio" in a folder bucket, once `invite` has run."""
+
+    def __init__(self, root: Path):
+        self.root, self.url = root, (root / "bucket").as_uri()
+        self.invitation = root / "parent" / "cardio.invitation.json"
+        (root / "parent").mkdir(parents=True)
+        (root / "parent" / "federation.toml").write_text(DRAFT)
+
+    def run(self, party, line, status=0):
+        """Run a command in a party's folder, and return its output on one line."""
+        (self.root / party).mkdir(exist_ok=True)
+        with chdir(self.root / party):
+            environment = {"XDG_STATE_HOME": str(self.root / "home")}
+            result = CliRunner().invoke(main, shlex.split(line), env=environment, catch_exceptions=False)
+        assert result.exit_code == status, result.output
+        return " ".join(result.output.split())
+
+    def parent(self, line, status=0):
+        return self.run("parent", f"{line} --parent {self.url}", status)
+
+    def invite(self):
+        return self.parent("invite federation.toml --name cardio")
+
+    def join(self, client, options="", status=0, folder=None):
+        if not (table := self.root / (folder or client) / "rows.csv").exists():
+            write_table(table, folder or client)
+        line = f"join {self.invitation} --id {client} --data rows.csv --budget 10 {options}"
+        return self.run(folder or client, line, status)
+
+    def card(self, client, folder=None):
+        return self.root / (folder or client) / f"{client}.card.json"
+
+    def admit(self, *clients):
+        for client in clients:
+            self.join(client)
+        return self.parent("admit " + " ".join(str(self.card(client)) for client in clients))
+
+    @property
+    def store(self):
+        return open_store(self.url)
+
+    @property
+    def members(self):
+        return read_members(self.store, "cardio")
+
+    def files(self):
+        return {path: path.read_bytes() for path in self.root.rglob("*") if path.is_file()}
