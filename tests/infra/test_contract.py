@@ -14,14 +14,19 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import ConsentRefused
 from fedbucket.exchange.waking.events import ObjectCreated
+from fedbucket.exchange.waking.logs import JsonLines
 from tests.infra.conditions import ADD, READ, WRITE, abac_allows, iam_allows
 from tests.infra.terraform import INFRA, MODULES, apply, blocks, text_of
+from tests.support.consortium import Consortium
 from tests.support.federation import Federation
 from tests.support.settings import DEADLINE, PRIVATE, federation_settings
 
 pytestmark = pytest.mark.skipif(not shutil.which("terraform"), reason="needs terraform")
 
 FEDERATIONS = ("readmission", "sepsis")
+CONSORTIUM = "cardio"
+STUDIES = ("cardio.first", "cardio.s")
+GRANTED = (*FEDERATIONS, *STUDIES)
 CLIENT = "hospital-a"
 BUCKET, CONTAINER = "the-bucket", "the-container"
 IDENTITIES = [
@@ -32,7 +37,7 @@ IDENTITIES = [
 # Whatever may lie in a bucket: keys of these federations, of this client and of others, and what only looks like them.
 KEYS = [
     str(key)
-    for federation in (*FEDERATIONS, "readmission-2", "read")
+    for federation in (*GRANTED, "readmission-2", "read", "cardio-2.first")
     for key in (
         keys.Settings(federation),
         keys.Model(federation, 7),
@@ -68,10 +73,30 @@ KEYS = [
     f"x/readmission/updates/{CLIENT}/000007.safetensors",
     "note.txt",
 ]
+KEYS += [
+    str(key)
+    for study in (*STUDIES, "cardio-2.first")
+    for key in (
+        keys.Members(study.partition(".")[0], 1),
+        keys.Proposal(*study.split(".")),
+        keys.InitialModel(study),
+        keys.Opening(study),
+        *(kind(study, client) for kind in (keys.Decision, keys.Departure) for client in (CLIENT, "hospital-ab")),
+        keys.Approval(study),
+        keys.Revocation(study),
+        keys.KeptDecision(study),
+        keys.Closed(study),
+        keys.MaskingKey(study),
+        keys.SigningKey(study.partition(".")[0]),
+        keys.Installed(study.partition(".")[0], 0),
+    )
+]
 STRAYS = [  # no keys, but below a prefix that the client may create under
     f"readmission/updates/{CLIENT}/model.pkl",
     f"readmission/updates/{CLIENT}/000007.safetensors.bak",
     f"readmission/updates/{CLIENT}/0000007.safetensors",
+    f"cardio/updates/{CLIENT}/first/model.pkl",
+    f"cardio/updates/{CLIENT}/first/0000007.safetensors",
 ]
 
 
@@ -79,6 +104,7 @@ STRAYS = [  # no keys, but below a prefix that the client may create under
 def contract(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     variables = {
         "federations": FEDERATIONS,
+        "consortiums": [CONSORTIUM],
         "client": CLIENT,
         "bucket": BUCKET,
         "container": CONTAINER,
@@ -91,23 +117,29 @@ def contract(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 def is_public(key: str) -> bool:
     match keys.parse(key):
         case keys.Settings(federation) | keys.Model(federation, _) | keys.Finished(federation):
-            return federation in FEDERATIONS
+            return federation in GRANTED
         case keys.UnmaskRequest(federation, _, _) | keys.Rejection(federation, _, _) | keys.Stop(federation):
-            return federation in FEDERATIONS
+            return federation in GRANTED
+        case keys.InitialModel(federation) | keys.Opening(federation):
+            return federation in GRANTED
+        case keys.Members(consortium, _) | keys.Proposal(consortium, _):
+            return consortium == CONSORTIUM
     return False
 
 
 def is_own_update(key: str) -> bool:
     match keys.parse(key):
         case keys.Answer(federation, client, _, _) | keys.UnmaskAnswer(federation, client, _):
-            return federation in FEDERATIONS and client == CLIENT
+            return federation in GRANTED and client == CLIENT
+        case keys.Decision(federation, client) | keys.Departure(federation, client):
+            return federation in STUDIES and client == CLIENT
     return False
 
 
 def is_ticket(key: str) -> bool:
     match keys.parse(key):
         case keys.Ticket(federation, _) | keys.UnmaskTicket(federation, _):
-            return federation in FEDERATIONS
+            return federation in GRANTED
     return False
 
 
@@ -122,14 +154,14 @@ def test_the_folders_are_the_prefixes_of_the_keys(contract):
     for kind, belongs in (("public", is_public), ("updates", is_own_update), ("inbox", is_ticket)):
         for key in KEYS:
             assert any(key.startswith(folder) for folder in folders[kind].values()) == belongs(key), (kind, key)
-    assert folders["updates"] == {name: keys.updates(name, CLIENT) for name in FEDERATIONS}
+    assert folders["updates"] == {name: keys.updates(name, CLIENT) for name in (*FEDERATIONS, CONSORTIUM)}
 
 
 def test_what_expires_is_checkpoints_and_nothing_else(contract):
     folders = contract["folders"]["checkpoints"].values()
     for key in KEYS:
         parsed = keys.parse(key)
-        expires = isinstance(parsed, keys.Checkpoint) and parsed.federation in FEDERATIONS
+        expires = isinstance(parsed, keys.Checkpoint) and parsed.federation in GRANTED
         assert any(key.startswith(folder) for folder in folders) == expires, key
 
 
@@ -153,11 +185,21 @@ def test_google_lets_a_client_create_its_own_updates_and_a_parent_tickets(contra
     assert not any(iam_allows(each, BUCKET, STRAYS[0]) for each in conditions["updates"].values())
 
 
-def test_a_probe_may_be_made_where_an_answer_or_a_ticket_may_be_and_nowhere_else(contract):
+def test_an_approver_creates_ledger_entries_and_nothing_else_in_private_state(contract):
+    conditions = contract["ledger_conditions"]
+    for key in KEYS:
+        is_entry = isinstance(keys.parse(key), keys.LedgerEntry)
+        assert iam_allows(conditions["gcs"], BUCKET, key) == is_entry, key
+        assert {abac_allows(conditions["abac"], action, CONTAINER, key) for action in (ADD, WRITE)} == {is_entry}, key
+        assert abac_allows(conditions["abac"], READ, CONTAINER, key)
+
+
+@pytest.mark.parametrize("federation", ["readmission", "cardio.probe"])
+def test_a_probe_may_be_made_where_an_answer_or_a_ticket_may_be_and_nowhere_else(contract, federation):
     """Else `fedbucket doctor` would call a right missing that is there."""
-    updates, inbox = keys.updates("readmission", CLIENT), keys.tickets("readmission")
+    updates, inbox = keys.updates(federation, CLIENT), keys.tickets(federation)
     for kind, own in (("updates", updates), ("inbox", inbox)):
-        for folder in ("", "readmission/", keys.models("readmission"), updates, inbox):
+        for folder in ("", keys.everything(federation), keys.models(federation), updates, inbox):
             probe = keys.probe(folder, "0123456789ab-timer-right")
             google = any(iam_allows(each, BUCKET, probe) for each in contract["gcs_create_conditions"][kind].values())
             azure = abac_allows(contract["abac_conditions"][kind], ADD, CONTAINER, probe)
@@ -191,16 +233,18 @@ def test_azure_lets_a_client_read_public_and_its_own_updates_and_a_parent_ticket
 
 def test_azure_lets_a_client_list_what_its_handlers_list_and_nothing_wider(contract):
     condition = contract["abac_conditions"]["updates"]
-    for prefix in (keys.models("readmission"), keys.updates("readmission", CLIENT)):
+    listed = [prefix for name in GRANTED for prefix in (keys.models(name), keys.updates(name, CLIENT))]
+    for prefix in (*listed, keys.Proposal.prefix(consortium=CONSORTIUM), keys.Members.prefix(consortium=CONSORTIUM)):
         assert abac_allows(condition, READ, CONTAINER, prefix, listing=True), prefix
     others = ("", "readmission/", "readmission/updates/", keys.updates("readmission", "clinic-b"), keys.models("x"))
-    for prefix in (*others, keys.receipts("readmission", 7)):
+    for prefix in (*others, keys.receipts("readmission", 7), keys.all_updates(STUDIES[0]), keys.rounds(STUDIES[0])):
         assert not abac_allows(condition, READ, CONTAINER, prefix, listing=True), prefix
 
 
-def test_a_condition_of_as_many_federations_as_are_allowed_is_shorter_than_azure_takes(tmp_path):
+@pytest.mark.parametrize("kind", ["federations", "consortiums"])
+def test_a_condition_of_as_many_federations_as_are_allowed_is_shorter_than_azure_takes(tmp_path, kind):
     names = [f"{number}{'f' * 62}" for number in range(5)]
-    variables = {"federations": names, "client": "c" * 63, "container": "parent"}
+    variables = {kind: names, "client": "c" * 63, "container": "parent"}
     condition = apply(INFRA / "modules" / "contract", tmp_path, variables)["abac_conditions"]["updates"]
     assert len(condition.encode()) < 8 * 1024
 
@@ -208,7 +252,7 @@ def test_a_condition_of_as_many_federations_as_are_allowed_is_shorter_than_azure
 @pytest.mark.parametrize(
     ("side", "kinds"),
     [
-        ("parent", (keys.Model, keys.Answer, keys.UnmaskAnswer, keys.Receipt)),
+        ("parent", (keys.Model, keys.Answer, keys.UnmaskAnswer, keys.Receipt, keys.Decision, keys.Departure)),
         ("client", (keys.Ticket, keys.UnmaskTicket)),
     ],
 )
@@ -243,6 +287,18 @@ def test_every_pattern_finds_what_the_handlers_log_and_nothing_in_a_sound_run(co
     for name, pattern in contract["log_patterns"].items():
         assert any(re.search(pattern, line) for line in lines), f"{name}: nothing that was logged has {pattern!r}"
         assert not any(re.search(pattern, line) for line in quiet), f"{name}: a sound run has {pattern!r}"
+
+
+def test_the_alerts_on_studies_name_the_events_that_a_study_logs(contract, caplog):
+    caplog.set_level("INFO")
+    consortium = Consortium()
+    consortium.approve(consortium.start())
+    consortium.settle()
+    for side, package in (("client", "fedbucket.client"), ("parent", "fedbucket.aggregator")):
+        lines = [JsonLines().format(record) for record in caplog.records if record.name.startswith(package)]
+        assert contract["study_alerts"][side]
+        for alert in contract["study_alerts"][side].values():
+            assert any(f'"event_type": "{alert["event"]}"' in line for line in lines), alert
 
 
 def _reject() -> None:

@@ -121,7 +121,12 @@ def typed_in(example: Path) -> list[str]:
 
 def test_all_that_is_alerted_on_is_listed():
     text = " ".join(path.read_text(encoding="utf-8") for path in INFRA.glob("modules/*/*.tf"))
-    titles = set(re.findall(r'title += "([^"]+)"', text)) - {"one bucket", "tickets", "updates and withdrawals"}
+    titles = set(re.findall(r'title += "([^"]+)"', text)) - {
+        "one bucket",
+        "tickets",
+        "updates and withdrawals",
+        "ledger entries",
+    }
     listed = re.search(r"## Alerts\n(.*?)\n## ", (HOW_TO / "monitor.md").read_text(encoding="utf-8"), re.DOTALL)
     assert listed is not None
     for title in titles:

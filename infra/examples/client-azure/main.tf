@@ -62,6 +62,18 @@ variable "package" {
   default     = "../../../dist/azure-client.zip"
 }
 
+variable "consortiums" {
+  description = "Names of the consortiums."
+  type        = set(string)
+  default     = []
+}
+
+variable "federations" {
+  description = "Names of the stand-alone federations."
+  type        = set(string)
+  default     = ["readmission"]
+}
+
 variable "cards" {
   description = "Folder of the parents' cards."
   type        = string
@@ -74,6 +86,18 @@ variable "data_container_id" {
   default     = null
 }
 
+variable "data_container" {
+  description = "The same container as ACCOUNT/CONTAINER, if it is in this subscription."
+  type        = string
+  default     = null
+}
+
+variable "approvers" {
+  description = "Who may approve a consortium's studies: object ids of users or groups."
+  type        = set(string)
+  default     = []
+}
+
 variable "alert_emails" {
   description = "Who is told when a person should look."
   type        = set(string)
@@ -81,7 +105,7 @@ variable "alert_emails" {
 }
 
 variable "operators" {
-  description = "Object ids of the people who may open the privacy account and read it: the functions' own rights are not theirs."
+  description = "Object ids of the people who administer private state, for example to create the privacy ledger; null for whoever applies."
   type        = set(string)
   default     = []
 }
@@ -91,6 +115,8 @@ variable "allow_destroy" {
   type        = bool
   default     = false
 }
+
+data "azurerm_client_config" "this" {}
 
 resource "azurerm_resource_group" "this" {
   name     = "fedbucket-${var.name}"
@@ -113,14 +139,28 @@ data "azurerm_resources" "data" {
   }
 }
 
+data "azurerm_resources" "named_data" {
+  count = var.data_container == null ? 0 : 1
+  type  = "Microsoft.Storage/storageAccounts"
+  name  = dirname(var.data_container)
+  lifecycle {
+    postcondition {
+      condition     = self.resources[*].location == tolist([lower(replace(var.location, " ", ""))])
+      error_message = "Expected the storage account ${dirname(var.data_container)} in this subscription, in ${var.location}. Found it in: ${coalesce(join("", self.resources[*].location), "no region")}."
+    }
+  }
+}
+
 locals {
+  data_container_id = var.data_container == null ? var.data_container_id : "${data.azurerm_resources.named_data[0].resources[0].id}/blobServices/default/containers/${basename(var.data_container)}"
+
   data = try(split("/", var.data_container_id), null) # /subscriptions/2/resourceGroups/4/providers/6/storageAccounts/8/…
   id   = regex("(?m)^id\\s*=\\s*\"([a-z0-9-]+)\"", file("client.toml"))[0]
 }
 
 resource "azurerm_role_assignment" "operators" {
-  for_each             = var.operators
-  scope                = azurerm_resource_group.this.id
+  for_each             = var.operators == null ? toset([data.azurerm_client_config.this.object_id]) : var.operators
+  scope                = module.client.storage_account_id # not the group, which also holds the masking keys
   role_definition_name = "Storage Blob Data Contributor"
   principal_id         = each.key
 }
@@ -139,10 +179,11 @@ module "client" {
   location            = azurerm_resource_group.this.location
   package             = var.package
   client_toml         = file("client.toml")
-  data_container_id   = var.data_container_id
+  data_container_id   = local.data_container_id
   alert_emails        = var.alert_emails
+  approvers           = var.approvers
   allow_destroy       = var.allow_destroy
-  parents             = { for name, card in module.cards.cards : name => merge(card, { federations = ["readmission"] }) }
+  parents             = { for name, card in module.cards.cards : name => merge(card, { federations = var.federations, consortiums = var.consortiums }) }
 }
 
 output "cards" {

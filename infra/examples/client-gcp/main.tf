@@ -46,6 +46,18 @@ variable "torch_index" {
   default     = "https://download.pytorch.org/whl/cpu"
 }
 
+variable "consortiums" {
+  description = "Names of the consortiums."
+  type        = set(string)
+  default     = []
+}
+
+variable "federations" {
+  description = "Names of the stand-alone federations."
+  type        = set(string)
+  default     = ["readmission"]
+}
+
 variable "cards" {
   description = "Folder of the parents' cards."
   type        = string
@@ -56,6 +68,12 @@ variable "data_bucket" {
   description = "The existing bucket with the private data."
   type        = string
   default     = null
+}
+
+variable "approvers" {
+  description = "Who may approve a consortium's studies: `user:EMAIL` or `group:EMAIL`."
+  type        = set(string)
+  default     = []
 }
 
 variable "alert_emails" {
@@ -103,8 +121,9 @@ module "client" {
   client_toml   = file("client.toml")
   data_bucket   = var.data_bucket
   alert_emails  = var.alert_emails
+  approvers     = var.approvers
   allow_destroy = var.allow_destroy
-  parents       = { for name, card in module.cards.cards : name => merge(card, { federations = ["readmission"] }) }
+  parents       = { for name, card in module.cards.cards : name => merge(card, { federations = var.federations, consortiums = var.consortiums }) }
 }
 
 output "cards" {

@@ -62,6 +62,18 @@ variable "package" {
   default     = "../../../dist/azure-parent.zip"
 }
 
+variable "consortiums" {
+  description = "Names of the consortiums."
+  type        = set(string)
+  default     = []
+}
+
+variable "federations" {
+  description = "Names of the stand-alone federations."
+  type        = set(string)
+  default     = ["readmission"]
+}
+
 variable "cards" {
   description = "Folder of the clients' cards."
   type        = string
@@ -75,7 +87,7 @@ variable "alert_emails" {
 }
 
 variable "operators" {
-  description = "Object ids of the people who may begin federations and look at them: the functions' own rights are not theirs."
+  description = "Object ids of the people who may start and inspect studies; null for whoever applies."
   type        = set(string)
   default     = []
 }
@@ -92,13 +104,15 @@ variable "allow_destroy" {
   default     = false
 }
 
+data "azurerm_client_config" "this" {}
+
 resource "azurerm_resource_group" "this" {
   name     = "fedbucket-${var.name}"
   location = var.location
 }
 
 resource "azurerm_role_assignment" "operators" {
-  for_each             = var.operators
+  for_each             = var.operators == null ? toset([data.azurerm_client_config.this.object_id]) : var.operators
   scope                = azurerm_resource_group.this.id
   role_definition_name = "Storage Blob Data Contributor"
   principal_id         = each.key
@@ -119,7 +133,7 @@ module "parent" {
   alert_emails        = var.alert_emails
   old_version_days    = var.old_version_days
   allow_destroy       = var.allow_destroy
-  clients             = { for id, card in module.cards.cards : id => merge(card, { federations = ["readmission"] }) }
+  clients             = { for id, card in module.cards.cards : id => merge(card, { federations = var.federations, consortiums = var.consortiums }) }
 }
 
 output "bucket" {

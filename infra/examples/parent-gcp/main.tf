@@ -40,6 +40,18 @@ variable "package" {
   default     = "../../../dist/gcp-parent.zip"
 }
 
+variable "consortiums" {
+  description = "Names of the consortiums."
+  type        = set(string)
+  default     = []
+}
+
+variable "federations" {
+  description = "Names of the stand-alone federations."
+  type        = set(string)
+  default     = ["readmission"]
+}
+
 variable "cards" {
   description = "Folder of the clients' cards."
   type        = string
@@ -78,7 +90,7 @@ module "parent" {
   alert_emails     = var.alert_emails
   old_version_days = var.old_version_days
   allow_destroy    = var.allow_destroy
-  clients          = { for id, card in module.cards.cards : id => merge(card, { federations = ["readmission"] }) }
+  clients          = { for id, card in module.cards.cards : id => merge(card, { federations = var.federations, consortiums = var.consortiums }) }
 }
 
 output "bucket" {

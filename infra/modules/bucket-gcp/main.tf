@@ -2,6 +2,7 @@
 
 resource "google_storage_bucket" "this" {
   # checkov:skip=CKV_GCP_62: who read and wrote what is told by Cloud Audit Logs, where the organisation turns them on
+  # checkov:skip=CKV_GCP_78: versioning is on, except under retention and for masking keys, whose deletion must be final
   project                     = var.project_id
   name                        = var.name
   location                    = var.location
@@ -11,10 +12,10 @@ resource "google_storage_bucket" "this" {
   labels                      = var.labels
 
   versioning {
-    enabled = var.retention == null # one or the other on a bucket; under a retention nothing can be replaced anyway
+    enabled = var.retention == null && !var.erasable # one or the other on a bucket; under a retention nothing can be replaced anyway
   }
   soft_delete_policy {
-    retention_duration_seconds = var.soft_delete_days * 86400
+    retention_duration_seconds = var.erasable ? 0 : var.soft_delete_days * 86400
   }
   dynamic "encryption" {
     for_each = var.kms_key[*]

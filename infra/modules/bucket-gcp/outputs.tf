@@ -12,3 +12,8 @@ output "url" {
   description = "The bucket as fedbucket's settings name it."
   value       = "gs://${google_storage_bucket.this.name}"
 }
+
+output "keeps_deleted" {
+  description = "Whether a deleted object can be restored, from a version or by soft delete."
+  value       = google_storage_bucket.this.versioning[0].enabled || google_storage_bucket.this.soft_delete_policy[0].retention_duration_seconds > 0
+}

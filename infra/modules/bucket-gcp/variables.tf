@@ -50,6 +50,12 @@ variable "soft_delete_days" {
   }
 }
 
+variable "erasable" {
+  description = "Whether a deletion is final: no object versions and no soft delete. For masking keys; do not combine it with `retention`."
+  type        = bool
+  default     = false
+}
+
 variable "expiring" {
   description = "Prefixes of objects that nobody needs once they are 30 days old: they are deleted then, and can be restored for `soft_delete_days` more."
   type        = set(string)

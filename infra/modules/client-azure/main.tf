@@ -1,8 +1,13 @@
 # A client in Azure: private state, where nobody else has a right; if it likes, an inbox; and the functions that train.
 
 locals {
-  containers = var.inbox ? ["inbox", "state"] : ["state"]
-  job        = "${var.name}-job"
+  containers  = concat(["state"], var.inbox ? ["inbox"] : [], local.is_member ? ["approvals"] : [])
+  job         = "${var.name}-job"
+  consortiums = toset(flatten([for each in var.parents : tolist(each.consortiums)]))
+  enabled_alerts = merge(
+    { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name], event = null }) },
+    { for name, each in module.contract.study_alerts.client : name => merge(each, { pattern = null }) if var.study_alerts },
+  )
   alerts = {
     budget   = { title = "a privacy budget is spent", action = "The client withdraws from rounds that its budget cannot bear: `fedbucket privacy ledger` shows the account. Granting more is a decision on the data, not a repair." }
     refused  = { title = "a federation is outside what was agreed", action = "Nothing was created. The log names what differs; agree to it in client.toml, or leave the federation." }
@@ -14,6 +19,7 @@ data "azurerm_client_config" "this" {}
 
 module "contract" {
   source        = "../contract"
+  consortiums   = local.consortiums
   federations   = toset(flatten([for each in var.parents : tolist(each.federations)]))
   container     = "inbox"
   staged_blocks = var.staged_blocks
@@ -70,6 +76,7 @@ resource "azurerm_role_assignment" "state" {
 resource "azurerm_role_assignment" "read" {
   for_each = merge(
     var.inbox ? { inbox = module.storage.container_ids["inbox"] } : {},
+    local.is_member ? { approvals = module.storage.container_ids["approvals"] } : {},
     var.data_container_id == null ? {} : { data = var.data_container_id },
   )
   scope                = each.value
@@ -94,6 +101,7 @@ locals {
   settings = join("\n", concat(
     ["state = ${jsonencode(module.storage.urls["state"])}", "time_limit = \"${var.time_limit_seconds}s\""],
     var.inbox ? ["inbox = ${jsonencode(module.storage.urls["inbox"])}"] : [],
+    local.member_settings,
     [var.client_toml, module.contract.identities_toml],
   ))
 }
@@ -142,7 +150,7 @@ module "functions" {
   memory_mb          = var.memory_mb
   time_limit_seconds = var.time_limit_seconds
   max_instances      = var.max_instances
-  alerts             = var.alerts ? { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name] }) } : null
+  alerts             = var.alerts ? local.enabled_alerts : null
   alert_emails       = var.alert_emails
   tags               = var.tags
   settings = merge(

@@ -30,3 +30,8 @@ output "function_app" {
   description = "Name of the function app."
   value       = module.functions.name
 }
+
+output "storage_account_id" {
+  description = "Resource id of the account that holds private state, inbox and approvals, but no masking keys."
+  value       = module.storage.id
+}

@@ -15,6 +15,7 @@ module "parent_contract" {
   source      = "../contract"
   for_each    = var.parents
   federations = each.value.federations
+  consortiums = each.value.consortiums
   container   = "inbox"
   # Tickets are small: the condition covers what the role may allow for the client's own state.
   staged_blocks = var.staged_blocks

@@ -23,22 +23,23 @@ variable "package" {
 }
 
 variable "client_toml" {
-  description = "The text of `client.toml`: `file(\"client.toml\")`. Without `state`, `inbox`, `time_limit` and `[[identity]]`, which are set here."
+  description = "The text of `client.toml`: `file(\"client.toml\")`. Without `state`, `inbox`, `approvals`, `masking_keys`, `time_limit` and `[[identity]]`, which are set here."
   type        = string
   validation {
     condition     = can(regex("(?m)^id\\s*=\\s*\"[a-z0-9-]+\"", var.client_toml))
     error_message = "Expected the text of a client.toml, with its id."
   }
   validation {
-    condition     = !can(regex("(?m)^\\s*(state|inbox|time_limit)\\s*=", var.client_toml)) && !can(regex("(?m)^\\s*\\[\\[\\s*identity", var.client_toml))
-    error_message = "Leave out state, inbox, time_limit and [[identity]]: this module makes them."
+    condition     = !can(regex("(?m)^\\s*(state|inbox|approvals|masking_keys|time_limit)\\s*=", var.client_toml)) && !can(regex("(?m)^\\s*\\[\\[\\s*identity", var.client_toml))
+    error_message = "Leave out state, inbox, approvals, masking_keys, time_limit and [[identity]]: this module makes them."
   }
 }
 
 variable "parents" {
-  description = "The parents, by a name of your choice: the card that each of them sent (`bucket`, `gcp` or `azure`, and `access`), and its federations that this client takes part in. Public identifiers only."
+  description = "The parents, by a name of your choice: the card that each of them sent (`bucket`, `gcp` or `azure`, and `access`), and the `consortiums` and stand-alone `federations` that this client takes part in. Public identifiers only."
   type = map(object({
-    federations = set(string)
+    federations = optional(set(string), [])
+    consortiums = optional(set(string), [])
     bucket      = string
     gcp         = optional(object({ service_account = string, unique_id = string }))
     azure       = optional(object({ tenant = string, principal = string, audience = string }))
@@ -50,12 +51,12 @@ variable "parents" {
   }))
   default = {}
   validation {
-    condition     = alltrue([for each in var.parents : length(each.federations) >= 1 && length(each.federations) <= 5])
-    error_message = "Name 1 to 5 federations of each parent: Azure takes conditions of up to 8 KB, and one covers them all."
+    condition     = alltrue([for each in var.parents : length(setunion(each.federations, each.consortiums)) >= 1 && length(setunion(each.federations, each.consortiums)) <= 5])
+    error_message = "Name 1 to 5 consortiums or federations of each parent: Azure takes conditions of up to 8 KB, and one covers them all."
   }
   validation {
-    condition     = length(flatten([for each in var.parents : tolist(each.federations)])) == length(distinct(flatten([for each in var.parents : tolist(each.federations)])))
-    error_message = "A federation has one parent."
+    condition     = length(flatten([for each in var.parents : tolist(setunion(each.federations, each.consortiums))])) == length(distinct(flatten([for each in var.parents : tolist(setunion(each.federations, each.consortiums))])))
+    error_message = "A federation or consortium has one parent."
   }
   validation {
     condition     = alltrue([for each in var.parents : (each.gcp == null) != (each.azure == null)])
@@ -68,6 +69,16 @@ variable "parents" {
   validation {
     condition     = alltrue([for each in var.parents : each.azure == null || can(regex("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", each.azure.principal))])
     error_message = "A parent in Azure is named by the object id of its managed identity."
+  }
+}
+
+variable "approvers" {
+  description = "Who may approve a consortium's studies: object ids of users or groups. They create approvals and ledger entries, and read private state."
+  type        = set(string)
+  default     = []
+  validation {
+    condition     = alltrue([for each in var.approvers : can(regex("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", each))])
+    error_message = "An approver is the object id of a user or group: a UUID in lower case."
   }
 }
 
@@ -178,6 +189,12 @@ variable "system_topic" {
 
 variable "alerts" {
   description = "Whether anybody is told of anything. Alerts are most of what an idle deployment costs."
+  type        = bool
+  default     = true
+}
+
+variable "study_alerts" {
+  description = "Whether `alerts` also cover a consortium's studies: one waits for approval, or has ended."
   type        = bool
   default     = true
 }

@@ -4,6 +4,11 @@ locals {
   federations = toset(flatten([for each in var.parents : tolist(each.federations)]))
   prefix      = "${var.project_id}-${var.name}"
   job         = "${var.name}-job"
+  consortiums = toset(flatten([for each in var.parents : tolist(each.consortiums)]))
+  enabled_alerts = merge(
+    { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name], event = null }) },
+    { for name, each in module.contract.study_alerts.client : name => merge(each, { pattern = null }) if var.study_alerts },
+  )
   alerts = {
     budget   = { title = "a privacy budget is spent", action = "The client withdraws from rounds that its budget cannot bear: `fedbucket privacy ledger` shows the account. Granting more is a decision on the data, not a repair." }
     refused  = { title = "a federation is outside what was agreed", action = "Nothing was created. The log names what differs; agree to it in client.toml, or leave the federation." }
@@ -13,6 +18,7 @@ locals {
 
 module "contract" {
   source      = "../contract"
+  consortiums = local.consortiums
   federations = local.federations
   bucket      = "${local.prefix}-inbox"
   identities = [for each in var.parents : {
@@ -78,6 +84,7 @@ locals {
     ["state = ${jsonencode(module.state.url)}"],
     ["time_limit = \"${var.time_limit_seconds}s\"", "timer_limit = \"${module.functions.timer_limit_seconds}s\""],
     [for each in module.inbox : "inbox = ${jsonencode(each.url)}"],
+    local.member_settings,
     [var.client_toml, module.contract.identities_toml],
   ))
 }
@@ -114,8 +121,8 @@ module "functions" {
   memory_gib         = var.memory_gib
   cpu                = var.cpu
   time_limit_seconds = var.time_limit_seconds
-  max_instances      = coalesce(var.max_instances, min(module.functions.quota_instances, 1 + length(local.federations))) # a redelivered ticket need not wait
-  alerts             = var.alerts ? { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name] }) } : null
+  max_instances      = coalesce(var.max_instances, min(module.functions.quota_instances, 1 + length(local.federations) + 2 * length(local.consortiums))) # a redelivered ticket need not wait
+  alerts             = var.alerts ? local.enabled_alerts : null
   alert_emails       = var.alert_emails
   labels             = var.labels
   # Of equal versions pip takes the one without CUDA.

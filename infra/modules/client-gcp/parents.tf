@@ -7,7 +7,7 @@ locals {
   }
   tenants = { for name, each in var.parents : each.azure.tenant => each.azure... if each.azure != null && var.inbox }
   inboxes = merge([for name, each in var.parents : {
-    for federation in each.federations : federation => name
+    for federation in setunion(each.federations, each.consortiums) : federation => name
   } if var.inbox]...)
 }
 

@@ -30,22 +30,23 @@ variable "name" {
 }
 
 variable "client_toml" {
-  description = "The text of `client.toml`: `file(\"client.toml\")`. Without `state`, `inbox`, `time_limit`, `timer_limit` and `[[identity]]`, which are set here."
+  description = "The text of `client.toml`: `file(\"client.toml\")`. Without `state`, `inbox`, `approvals`, `masking_keys`, `time_limit`, `timer_limit` and `[[identity]]`, which are set here."
   type        = string
   validation {
     condition     = can(regex("(?m)^id\\s*=\\s*\"[a-z0-9-]+\"", var.client_toml))
     error_message = "Expected the text of a client.toml, with its id."
   }
   validation {
-    condition     = !can(regex("(?m)^\\s*(state|inbox|time_limit|timer_limit)\\s*=", var.client_toml)) && !can(regex("(?m)^\\s*\\[\\[\\s*identity", var.client_toml))
-    error_message = "Leave out state, inbox, time_limit, timer_limit and [[identity]]: this module makes them."
+    condition     = !can(regex("(?m)^\\s*(state|inbox|approvals|masking_keys|time_limit|timer_limit)\\s*=", var.client_toml)) && !can(regex("(?m)^\\s*\\[\\[\\s*identity", var.client_toml))
+    error_message = "Leave out state, inbox, approvals, masking_keys, time_limit, timer_limit and [[identity]]: this module makes them."
   }
 }
 
 variable "parents" {
-  description = "The parents, by a name of your choice: the card that each of them sent (`bucket`, `gcp` or `azure`, and `access`), and its federations that this client takes part in. Public identifiers only."
+  description = "The parents, by a name of your choice: the card that each of them sent (`bucket`, `gcp` or `azure`, and `access`), and the `consortiums` and stand-alone `federations` that this client takes part in. Public identifiers only."
   type = map(object({
-    federations = set(string)
+    federations = optional(set(string), [])
+    consortiums = optional(set(string), [])
     bucket      = string
     gcp         = optional(object({ service_account = string, unique_id = string }))
     azure       = optional(object({ tenant = string, principal = string, audience = string }))
@@ -57,12 +58,12 @@ variable "parents" {
   }))
   default = {}
   validation {
-    condition     = alltrue([for each in var.parents : length(each.federations) >= 1])
-    error_message = "Name at least one federation of each parent."
+    condition     = alltrue([for each in var.parents : length(setunion(each.federations, each.consortiums)) >= 1])
+    error_message = "Name at least one consortium or federation of each parent."
   }
   validation {
-    condition     = length(flatten([for each in var.parents : tolist(each.federations)])) == length(distinct(flatten([for each in var.parents : tolist(each.federations)])))
-    error_message = "A federation has one parent."
+    condition     = length(flatten([for each in var.parents : tolist(setunion(each.federations, each.consortiums))])) == length(distinct(flatten([for each in var.parents : tolist(setunion(each.federations, each.consortiums))])))
+    error_message = "A federation or consortium has one parent."
   }
   validation {
     condition     = alltrue([for each in var.parents : (each.gcp == null) != (each.azure == null)])
@@ -75,6 +76,16 @@ variable "parents" {
   validation {
     condition     = alltrue([for each in var.parents : each.gcp == null || can(regex("^[a-z][a-z0-9-]{4,28}[a-z0-9]@[a-z0-9.-]+\\.iam\\.gserviceaccount\\.com$", each.gcp.service_account))])
     error_message = "A parent in GCP is named by the e-mail of its service account."
+  }
+}
+
+variable "approvers" {
+  description = "Who may approve a consortium's studies: `user:EMAIL` or `group:EMAIL`. They create approvals and ledger entries, and read private state."
+  type        = set(string)
+  default     = []
+  validation {
+    condition     = alltrue([for each in var.approvers : can(regex("^(user|group):[^@ ]+@[^@ ]+$", each))])
+    error_message = "An approver is user:EMAIL or group:EMAIL."
   }
 }
 
@@ -165,6 +176,12 @@ variable "max_instances" {
 
 variable "alerts" {
   description = "Whether anybody is told of anything. Alerts are most of what an idle deployment costs: some 10 to 35 cents a month each."
+  type        = bool
+  default     = true
+}
+
+variable "study_alerts" {
+  description = "Whether `alerts` also cover a consortium's studies: one waits for approval, or has ended."
   type        = bool
   default     = true
 }

@@ -1,15 +1,23 @@
-# What exchange/keys.py says of keys, as the clouds' rights and filters want it said; tests/infra/test_contract.py holds
-# the two together. No provider, so that it can be applied anywhere.
+# The keys of exchange/keys.py, as IAM conditions and event filters. tests/infra/test_contract.py checks that the two
+# agree. This module uses no provider, so it can be applied anywhere.
 
 locals {
-  public      = { for name in var.federations : name => "${name}/public/" }
-  inbox       = { for name in var.federations : name => "${name}/inbox/" }
-  updates     = { for name in var.federations : name => "${name}/updates/${var.client}/" if var.client != null }
-  checkpoints = { for name in var.federations : name => "${name}/checkpoints/" }
+  # A consortium has the folders of a federation. Each study is one level below them, so one grant covers all studies.
+  names       = setunion(var.federations, var.consortiums)
+  public      = { for name in local.names : name => "${name}/public/" }
+  inbox       = { for name in local.names : name => "${name}/inbox/" }
+  updates     = { for name in local.names : name => "${name}/updates/${var.client}/" if var.client != null }
+  checkpoints = { for name in local.names : name => "${name}/checkpoints/" }
 
-  # Six places are a round's number: six of any character, since neither cloud's conditions know digits.
-  tickets = [for folder in values(local.inbox) : "${folder}??????*.json"]
-  answers = flatten([for folder in values(local.updates) : ["${folder}??????.safetensors", "${folder}??????.*.json"]])
+  # A round number is matched as any six characters, because neither cloud's conditions can match digits.
+  tickets = [for name, folder in local.inbox : contains(var.consortiums, name) ? "${folder}*/??????*.json" : "${folder}??????*.json"]
+  answers = flatten([for name, folder in local.updates : contains(var.consortiums, name) ?
+    ["${folder}*/??????.safetensors", "${folder}*/*.*.json"] : ["${folder}??????.safetensors", "${folder}??????.*.json"]
+  ])
+  endings = { for name in local.names : name => concat(
+    [".safetensors", ".withdrawn.json", ".unmask.json"],
+    contains(var.consortiums, name) ? ["/study.decision.json", "/study.departure.json"] : [],
+  ) }
 }
 
 # GCS: a role on a managed folder is held to one prefix; the condition on what creates also bounds the kind of object.
@@ -20,7 +28,7 @@ locals {
       "resource.name.startsWith(\"${local.objects}${folder}\") && resource.name.endsWith(\".json\")"
     }
     updates = { for name, folder in local.updates : name =>
-      "resource.name.startsWith(\"${local.objects}${folder}\") && (resource.name.endsWith(\".safetensors\") || resource.name.endsWith(\".withdrawn.json\") || resource.name.endsWith(\".unmask.json\"))"
+      "resource.name.startsWith(\"${local.objects}${folder}\") && (${join(" || ", [for ending in local.endings[name] : "resource.name.endsWith(\"${ending}\")"])})"
     }
   }
 }

@@ -13,6 +13,14 @@ output "abac_conditions" {
   value       = local.abac
 }
 
+output "ledger_conditions" {
+  description = "Conditions that limit a role to creating privacy ledger entries: `gcs` for `bucket`, and `abac`, which leaves reading unrestricted."
+  value = {
+    gcs  = "resource.name.startsWith(\"${local.objects}ledger/\") && resource.name.endsWith(\".json\")"
+    abac = "((${local.not_created}) OR (@Resource[${local.blobs}:path] StringLike 'ledger/*/??????.json'))"
+  }
+}
+
 output "actions" {
   description = "Data actions of the Azure roles: `read`, and `create`, which reads too."
   value = {
@@ -24,7 +32,7 @@ output "actions" {
 output "event_filters" {
   description = "Event Grid filters on the subject that pass what wakes a function: `parent` in the parent's container, `client` in a client's."
   value = {
-    parent = { begins_with = local.subject, ends_with = "", contains = ["/public/models/", "/updates/", "/receipts/"] }
+    parent = { begins_with = local.subject, ends_with = "", contains = ["/models/", "/updates/", "/receipts/"] }
     client = { begins_with = local.subject, ends_with = ".json", contains = ["/inbox/"] }
   }
 }
@@ -37,6 +45,19 @@ output "log_patterns" {
     left_out = ": round [0-9]+ ended for [a-z0-9-]+: "
     budget   = "BudgetExceeded: "
     refused  = "ConsentRefused: "
+  }
+}
+
+output "study_alerts" {
+  description = "Alerts on the structured log events of studies, by recipient: `client` and `parent`. Empty without a consortium."
+  value = {
+    client = { for name, alert in {
+      waiting = { event = "approval_waiting", title = "a study waits for approval", action = "Review it with `fedbucket approve`. Nothing is charged until it is approved." }
+      ended   = { event = "study_closed", title = "a study has ended", action = "`fedbucket studies` shows the result and the remaining privacy budget." }
+    } : name => alert if length(var.consortiums) > 0 }
+    parent = { for name, alert in {
+      ended = { event = "federation_ended", title = "a study has ended", action = "`fedbucket status` shows why, and `fedbucket report` the result." }
+    } : name => alert if length(var.consortiums) > 0 }
   }
 }
 

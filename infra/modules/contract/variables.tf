@@ -8,6 +8,20 @@ variable "federations" {
   }
 }
 
+variable "consortiums" {
+  description = "Names of the consortiums. The permissions on one cover all its studies."
+  type        = set(string)
+  default     = []
+  validation {
+    condition     = alltrue([for name in var.consortiums : can(regex("^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$", name)) && name != "ledger"])
+    error_message = "A consortium's name is 1 to 63 lower-case letters, digits and inner hyphens, and not \"ledger\"."
+  }
+  validation {
+    condition     = length(setintersection(var.federations, var.consortiums)) == 0
+    error_message = "A name belongs to a federation or to a consortium, not to both."
+  }
+}
+
 variable "client" {
   description = "The client's id on the roster; null where no client's own prefix is needed."
   type        = string

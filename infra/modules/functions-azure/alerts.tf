@@ -32,7 +32,9 @@ locals {
   told = concat(values(coalesce(var.alerts, {})), values(local.looked.faults))
   query = join("\n", concat(
     ["union isfuzzy=true ${join(",\n  ", local.looked.lines)}", "| extend Alert = case("],
-    [for each in coalesce(var.alerts, {}) : "    Message matches regex @'${each.pattern}', '${each.title}',"],
+    [for each in coalesce(var.alerts, {}) : each.event != null ?
+      "    Message contains '\"event_type\": \"${each.event}\"', '${each.title}'," : "    Message matches regex @'${each.pattern}', '${each.title}',"
+    ],
     [for condition, each in local.looked.faults : "    ${condition}, '${each.title}',"],
     ["    '')", "| where Alert != ''"],
   ))

@@ -25,7 +25,7 @@ output "remote_build" {
 
 output "alerts" {
   description = "Regular expressions of what is alerted on, by name; null for no alerts."
-  value       = var.alerts == null ? null : { for name, each in var.alerts : name => each.pattern }
+  value       = var.alerts == null ? null : { for name, each in var.alerts : name => coalesce(each.event, each.pattern) }
 }
 
 output "workspace_id" {

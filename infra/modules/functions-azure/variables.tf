@@ -118,7 +118,7 @@ variable "max_instances" {
 
 variable "alerts" {
   description = "What the log may say that somebody should hear of: a regular expression (RE2), a title, and what to do. null for no alerts at all, which are most of what an idle app costs."
-  type        = map(object({ pattern = string, title = string, action = string }))
+  type        = map(object({ pattern = optional(string), event = optional(string), title = string, action = string }))
   default     = {}
 }
 

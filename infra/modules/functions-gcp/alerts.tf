@@ -23,7 +23,7 @@ locals {
   said = var.alerts == null ? {} : merge({ failing = local.failing }, { for name, each in var.alerts : name => {
     title  = each.title
     action = each.action
-    filter = "(textPayload=~${jsonencode(each.pattern)} OR jsonPayload.message=~${jsonencode(each.pattern)})"
+    filter = each.event != null ? "jsonPayload.event_type=${jsonencode(each.event)}" : "(textPayload=~${jsonencode(each.pattern)} OR jsonPayload.message=~${jsonencode(each.pattern)})"
     apart  = "message"
   } })
 }

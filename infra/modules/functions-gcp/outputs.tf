@@ -45,5 +45,5 @@ output "cpu" {
 
 output "alerts" {
   description = "Regular expressions of what is alerted on, by name; null for no alerts at all."
-  value       = var.alerts == null ? null : { for name, each in var.alerts : name => each.pattern }
+  value       = var.alerts == null ? null : { for name, each in var.alerts : name => coalesce(each.event, each.pattern) }
 }

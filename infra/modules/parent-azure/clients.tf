@@ -16,6 +16,7 @@ module "client_contract" {
   for_each      = var.clients
   client        = each.key
   federations   = each.value.federations
+  consortiums   = each.value.consortiums
   container     = local.container
   staged_blocks = var.staged_blocks
 }

@@ -1,8 +1,13 @@
 # The parent in Azure: its container, the functions that drive the loop, and every client's rights, one prefix each.
 
 locals {
-  container = "parent"
-  audience  = "api://${data.azurerm_client_config.this.tenant_id}/${var.name}" # the first card names it, before any client is known
+  container   = "parent"
+  audience    = "api://${data.azurerm_client_config.this.tenant_id}/${var.name}" # the first card names it, before any client is known
+  consortiums = toset(flatten([for each in var.clients : tolist(each.consortiums)]))
+  enabled_alerts = merge(
+    { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name], event = null }) },
+    { for name, each in module.contract.study_alerts.parent : name => merge(each, { pattern = null }) if var.study_alerts },
+  )
   alerts = {
     rejected = { title = "an update was rejected", action = "A client's update was refused; the code and what was expected stand in the log and in rounds/<round>/receipts/<client>.json." }
     late     = { title = "a round is past its deadline", action = "Too few clients have answered: `fedbucket status` says who. At twice the deadline the round is void, and the run goes on." }
@@ -14,6 +19,7 @@ data "azurerm_client_config" "this" {}
 
 module "contract" {
   source        = "../contract"
+  consortiums   = local.consortiums
   container     = local.container
   staged_blocks = var.staged_blocks
   identities = [for inbox in local.inboxes_in_gcp : {
@@ -85,7 +91,7 @@ module "functions" {
   memory_mb          = var.memory_mb
   time_limit_seconds = var.time_limit_seconds
   max_instances      = var.max_instances
-  alerts             = var.alerts ? { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name] }) } : null
+  alerts             = var.alerts ? local.enabled_alerts : null
   alert_emails       = var.alert_emails
   tags               = var.tags
   settings = {

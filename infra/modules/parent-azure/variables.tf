@@ -23,9 +23,10 @@ variable "package" {
 }
 
 variable "clients" {
-  description = "The clients, by their id on the roster: the card that each of them sent (`gcp` or `azure`, and `inbox` if it has one), and the federations that it takes part in. Public identifiers only."
+  description = "The clients, by their id on the roster: the card that each of them sent (`gcp` or `azure`, and `inbox` if it has one), and the `consortiums` and stand-alone `federations` that it takes part in. Public identifiers only."
   type = map(object({
-    federations = set(string)
+    federations = optional(set(string), [])
+    consortiums = optional(set(string), [])
     gcp         = optional(object({ service_account = string, unique_id = string }))
     azure       = optional(object({ tenant = string, principal = string, audience = string }))
     inbox = optional(object({
@@ -37,8 +38,8 @@ variable "clients" {
   }))
   default = {}
   validation {
-    condition     = alltrue([for each in var.clients : length(each.federations) >= 1 && length(each.federations) <= 5])
-    error_message = "A client takes part in 1 to 5 federations: Azure takes conditions of up to 8 KB, and one covers them all."
+    condition     = alltrue([for each in var.clients : length(setunion(each.federations, each.consortiums)) >= 1 && length(setunion(each.federations, each.consortiums)) <= 5])
+    error_message = "A client takes part in 1 to 5 consortiums or federations: Azure takes conditions of up to 8 KB, and one covers them all."
   }
   validation {
     condition     = alltrue([for each in var.clients : (each.gcp == null) != (each.azure == null)])
@@ -132,6 +133,12 @@ variable "system_topic" {
 
 variable "alerts" {
   description = "Whether anybody is told of anything. Alerts are most of what an idle deployment costs."
+  type        = bool
+  default     = true
+}
+
+variable "study_alerts" {
+  description = "Whether `alerts` also cover a consortium's studies: one has ended."
   type        = bool
   default     = true
 }

@@ -7,7 +7,7 @@ locals {
   }
   tenants = { for id, each in var.clients : each.azure.tenant => each.azure... if each.azure != null }
   taking_part = merge([for id, each in var.clients : {
-    for federation in each.federations : "${federation}/${id}" => { client = id, federation = federation }
+    for federation in setunion(each.federations, each.consortiums) : "${federation}/${id}" => { client = id, federation = federation }
   }]...)
 }
 
@@ -26,11 +26,12 @@ module "client_contract" {
   for_each    = var.clients
   client      = each.key
   federations = each.value.federations
+  consortiums = each.value.consortiums
   bucket      = local.bucket
 }
 
 resource "google_storage_managed_folder" "public" {
-  for_each      = local.federations
+  for_each      = setunion(local.federations, local.consortiums)
   bucket        = module.bucket.name
   name          = module.contract.folders.public[each.key]
   force_destroy = true # a folder is its rights: objects stay

@@ -3,6 +3,11 @@
 locals {
   federations = toset(flatten([for each in var.clients : tolist(each.federations)]))
   bucket      = "${var.project_id}-${var.name}"
+  consortiums = toset(flatten([for each in var.clients : tolist(each.consortiums)]))
+  enabled_alerts = merge(
+    { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name], event = null }) },
+    { for name, each in module.contract.study_alerts.parent : name => merge(each, { pattern = null }) if var.study_alerts },
+  )
   alerts = {
     rejected = { title = "an update was rejected", action = "A client's update was refused; the code and what was expected stand in the log and in rounds/<round>/receipts/<client>.json." }
     late     = { title = "a round is past its deadline", action = "Too few clients have answered: `fedbucket status` says who. At twice the deadline the round is void, and the run goes on." }
@@ -11,6 +16,7 @@ locals {
 
 module "contract" {
   source      = "../contract"
+  consortiums = local.consortiums
   federations = local.federations
   identities = [for each in var.clients : {
     trust  = "gcp-to-azure"
@@ -61,7 +67,7 @@ module "functions" {
   cpu                = var.cpu
   time_limit_seconds = var.time_limit_seconds
   max_instances      = coalesce(var.max_instances, min(module.functions.quota_instances, max(4, 2 * length(var.clients)))) # an update and a receipt wake one each
-  alerts             = var.alerts ? { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name] }) } : null
+  alerts             = var.alerts ? local.enabled_alerts : null
   alert_emails       = var.alert_emails
   labels             = var.labels
   environment = {

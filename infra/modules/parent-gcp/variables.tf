@@ -24,9 +24,10 @@ variable "name" {
 }
 
 variable "clients" {
-  description = "The clients, by their id on the roster: the card that each of them sent (`gcp` or `azure`, and `inbox` if it has one), and the federations that it takes part in. Public identifiers only."
+  description = "The clients, by their id on the roster: the card that each of them sent (`gcp` or `azure`, and `inbox` if it has one), and the `consortiums` and stand-alone `federations` that it takes part in. Public identifiers only."
   type = map(object({
-    federations = set(string)
+    federations = optional(set(string), [])
+    consortiums = optional(set(string), [])
     gcp         = optional(object({ service_account = string, unique_id = string }))
     azure       = optional(object({ tenant = string, principal = string, audience = string }))
     inbox = optional(object({
@@ -38,8 +39,8 @@ variable "clients" {
   }))
   default = {}
   validation {
-    condition     = alltrue([for each in var.clients : length(each.federations) >= 1])
-    error_message = "A client takes part in one federation at least."
+    condition     = alltrue([for each in var.clients : length(setunion(each.federations, each.consortiums)) >= 1])
+    error_message = "A client takes part in at least one consortium or federation."
   }
   validation {
     condition     = alltrue([for each in var.clients : (each.gcp == null) != (each.azure == null)])
@@ -121,6 +122,12 @@ variable "max_instances" {
 
 variable "alerts" {
   description = "Whether anybody is told of anything. Alerts are most of what an idle deployment costs: some 10 to 35 cents a month each."
+  type        = bool
+  default     = true
+}
+
+variable "study_alerts" {
+  description = "Whether `alerts` also cover a consortium's studies: one has ended."
   type        = bool
   default     = true
 }

@@ -6,6 +6,7 @@ resource "azurerm_storage_account" "this" {
   # checkov:skip=CKV_AZURE_206: ZRS by default, which keeps data in its region, as many organisations must
   # checkov:skip=CKV2_AZURE_1: a customer's key is taken where one is given
   # checkov:skip=CKV2_AZURE_33: the other cloud's functions reach it over the internet, by tokens
+  # checkov:skip=CKV2_AZURE_38: soft delete is on, except for masking keys, whose deletion must be final
   name                             = var.name
   resource_group_name              = var.resource_group_name
   location                         = var.location
@@ -28,12 +29,18 @@ resource "azurerm_storage_account" "this" {
   }
 
   blob_properties {
-    versioning_enabled = true
-    delete_retention_policy {
-      days = var.soft_delete_days
+    versioning_enabled = !var.erasable
+    dynamic "delete_retention_policy" {
+      for_each = var.erasable ? [] : [var.soft_delete_days]
+      content {
+        days = delete_retention_policy.value
+      }
     }
-    container_delete_retention_policy {
-      days = var.soft_delete_days
+    dynamic "container_delete_retention_policy" {
+      for_each = var.erasable ? [] : [var.soft_delete_days]
+      content {
+        days = container_delete_retention_policy.value
+      }
     }
   }
 

@@ -27,3 +27,10 @@ output "old_version_days" {
   description = "Age in days at which previous versions are deleted; null for never."
   value       = var.old_version_days
 }
+
+output "keeps_deleted" {
+  description = "Whether a deleted blob can be restored, from a version or by soft delete."
+  value = anytrue([for each in azurerm_storage_account.this.blob_properties :
+    each.versioning_enabled || length(each.delete_retention_policy) + length(each.container_delete_retention_policy) > 0
+  ])
+}

@@ -331,3 +331,58 @@ run "a_secret_by_its_url_is_refused" {
   }
   expect_failures = [var.secrets]
 }
+
+run "a_member_reads_approvals_and_deletes_only_masking_keys" {
+  command = plan
+  variables {
+    approvers    = ["66666666-6666-4666-8666-666666666666"]
+    study_alerts = false
+    parents = { cardio = {
+      consortiums = ["cardio"]
+      bucket      = "gs://parent"
+      gcp         = { service_account = "fedbucket@parent-project.iam.gserviceaccount.com", unique_id = "104321098765432109876" }
+    } }
+  }
+  override_resource {
+    target          = module.storage.azurerm_storage_container.this["approvals"]
+    override_during = plan
+    values          = { id = "/subscriptions/00000000-0000-4000-8000-000000000000/resourceGroups/g/providers/Microsoft.Storage/storageAccounts/own/blobServices/default/containers/approvals" }
+  }
+  override_resource {
+    target          = module.masking_keys[0].azurerm_storage_container.this["keys"]
+    override_during = plan
+    values          = { id = "/subscriptions/00000000-0000-4000-8000-000000000000/resourceGroups/g/providers/Microsoft.Storage/storageAccounts/ownkeys/blobServices/default/containers/keys" }
+  }
+  assert {
+    condition     = azurerm_role_assignment.read["approvals"].role_definition_name == "Storage Blob Data Reader" && endswith(azurerm_role_assignment.read["approvals"].scope, "/approvals")
+    error_message = "Expected functions that cannot approve."
+  }
+  assert {
+    condition     = endswith(azurerm_role_assignment.masking_keys[0].scope, "/keys") && toset([for each in azurerm_role_definition.masking_keys[0].permissions[0].data_actions : basename(each)]) == toset(["read", "action", "delete"])
+    error_message = "Expected functions that create, read and delete masking keys."
+  }
+  assert {
+    condition     = [for each in azurerm_role_assignment.approve : basename(each.scope)] == ["approvals"] && [for each in azurerm_role_assignment.reserve : "${basename(each.scope)} ${each.condition}"] == ["state ${module.contract.ledger_conditions.abac}"]
+    error_message = "Expected approvers who create approvals and ledger entries only."
+  }
+  assert {
+    condition     = !module.masking_keys[0].keeps_deleted && module.storage.keeps_deleted
+    error_message = "Expected that only the deletion of a masking key is final."
+  }
+  assert {
+    condition     = strcontains(output.settings, "approvals = \"az://clinicb/approvals\"\nmasking_keys = \"az://clinicbkeys/keys\"\nid = ")
+    error_message = "Expected both containers among the top-level settings."
+  }
+  assert {
+    condition     = strcontains(azurerm_role_assignment.parent["cardio"].condition, "'cardio/inbox/*/??????*.json'") && !contains(keys(module.functions.alerts), "waiting")
+    error_message = "Expected one grant for the tickets of all studies, and no alerts on studies."
+  }
+}
+
+run "an_approver_is_an_object_id" {
+  command = plan
+  variables {
+    approvers = ["dpo@clinic-b.example"]
+  }
+  expect_failures = [var.approvers]
+}

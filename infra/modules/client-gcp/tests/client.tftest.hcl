@@ -293,3 +293,56 @@ run "a_job_can_start_less_often" {
     error_message = "Expected the job's own schedule, which decides what an idle job costs."
   }
 }
+
+run "a_member_reads_approvals_and_deletes_only_masking_keys" {
+  command = plan
+  variables {
+    approvers = ["group:dpo@hospital-a.example"]
+    retention = { days = 365 }
+    parents = { cardio = {
+      consortiums = ["cardio"]
+      bucket      = "gs://parent"
+      gcp         = { service_account = "fedbucket@parent-project.iam.gserviceaccount.com", unique_id = "104321098765432109876" }
+    } }
+  }
+  assert {
+    condition = toset([for each in google_storage_bucket_iam_member.studies : "${each.role} ${each.bucket} ${each.member}"]) == toset([
+      "roles/storage.objectViewer hospital-a-fedbucket-client-approvals serviceAccount:run@hospital-a.iam.gserviceaccount.com",
+      "roles/storage.objectUser hospital-a-fedbucket-client-keys serviceAccount:run@hospital-a.iam.gserviceaccount.com",
+    ]) && !anytrue([for each in google_storage_bucket_iam_member.own : endswith(each.bucket, "-approvals")])
+    error_message = "Expected functions that cannot approve."
+  }
+  assert {
+    condition = toset([for each in google_storage_bucket_iam_member.approvers : trimspace("${each.role} ${each.bucket} ${join("", each.condition[*].expression)}")]) == toset([
+      "roles/storage.objectCreator hospital-a-fedbucket-client-approvals",
+      "roles/storage.objectViewer hospital-a-fedbucket-client-approvals",
+      "roles/storage.objectViewer hospital-a-fedbucket-client-state",
+      "roles/storage.objectCreator hospital-a-fedbucket-client-state resource.name.startsWith(\"projects/_/buckets/hospital-a-fedbucket-client-state/objects/ledger/\") && resource.name.endsWith(\".json\")",
+    ])
+    error_message = "Expected approvers who create approvals and ledger entries only."
+  }
+  assert {
+    condition     = !module.masking_keys[0].keeps_deleted && module.approvals[0].keeps_deleted
+    error_message = "Expected that only the deletion of a masking key is final."
+  }
+  assert {
+    condition     = strcontains(output.settings, "approvals = \"gs://hospital-a-fedbucket-client-approvals\"\nmasking_keys = \"gs://hospital-a-fedbucket-client-keys\"\nid = ")
+    error_message = "Expected both buckets among the top-level settings."
+  }
+  assert {
+    condition     = google_storage_managed_folder_iam_member.create_inbox["cardio"].managed_folder == "cardio/inbox/" && module.functions.prefixes == tolist(["cardio/inbox/"])
+    error_message = "Expected one grant and one notification for the tickets of all studies."
+  }
+  assert {
+    condition     = module.functions.alerts.waiting == "approval_waiting" && module.functions.alerts.ended == "study_closed"
+    error_message = "Expected alerts on studies."
+  }
+}
+
+run "an_approver_is_a_user_or_a_group" {
+  command = plan
+  variables {
+    approvers = ["allUsers"]
+  }
+  expect_failures = [var.approvers]
+}

@@ -118,3 +118,19 @@ run "a_client_with_a_wildcard_is_refused" {
   }
   expect_failures = [var.client]
 }
+
+run "a_study_is_no_consortium" {
+  command = plan
+  variables {
+    consortiums = ["cardio.first"]
+  }
+  expect_failures = [var.consortiums]
+}
+
+run "a_consortium_with_the_name_of_a_federation_is_refused" {
+  command = plan
+  variables {
+    consortiums = ["readmission"]
+  }
+  expect_failures = [var.consortiums]
+}

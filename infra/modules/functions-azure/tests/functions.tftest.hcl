@@ -500,3 +500,14 @@ run "an_address_without_an_at_is_refused" {
   }
   expect_failures = [var.alert_emails]
 }
+
+run "an_alert_can_match_a_structured_event" {
+  command = plan
+  variables {
+    alerts = { waiting = { event = "approval_waiting", title = "a study waits for approval", action = "Review it." } }
+  }
+  assert {
+    condition     = strcontains(azurerm_monitor_scheduled_query_rules_alert_v2.this[0].criteria[0].query, "Message contains '\"event_type\": \"approval_waiting\"', 'a study waits for approval',")
+    error_message = "Expected a filter on the event's type."
+  }
+}

@@ -470,3 +470,14 @@ run "a_package_that_is_not_there_is_refused" {
   }
   expect_failures = [var.package]
 }
+
+run "an_alert_can_match_a_structured_event" {
+  command = plan
+  variables {
+    alerts = { waiting = { event = "approval_waiting", title = "a study waits for approval", action = "Review it." } }
+  }
+  assert {
+    condition     = endswith(one(google_monitoring_alert_policy.said["waiting"].conditions).condition_matched_log[0].filter, " AND jsonPayload.event_type=\"approval_waiting\"")
+    error_message = "Expected a filter on the event's type."
+  }
+}

@@ -235,3 +235,21 @@ run "versions_left_by_prune_can_expire" {
     error_message = "Expected a lifecycle rule on the parent bucket."
   }
 }
+
+run "one_grant_covers_all_studies_of_a_consortium" {
+  command = plan
+  variables {
+    clients = { hospital-a = {
+      consortiums = ["cardio"]
+      gcp         = { service_account = "fedbucket@hospital-a.iam.gserviceaccount.com", unique_id = "104321098765432109876" }
+    } }
+  }
+  assert {
+    condition     = module.functions.alerts.ended == "federation_ended"
+    error_message = "Expected an alert when a study ends."
+  }
+  assert {
+    condition     = strcontains(azurerm_role_assignment.client["hospital-a"].condition, "'cardio/updates/hospital-a/*/??????.safetensors'")
+    error_message = "Expected the updates of any study."
+  }
+}

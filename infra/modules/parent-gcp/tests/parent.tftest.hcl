@@ -248,3 +248,25 @@ run "versions_left_by_prune_can_expire" {
     error_message = "Expected a lifecycle rule on the parent bucket."
   }
 }
+
+run "one_grant_covers_all_studies_of_a_consortium" {
+  command = plan
+  variables {
+    clients = { hospital-a = {
+      consortiums = ["cardio"]
+      gcp         = { service_account = "fedbucket@hospital-a.iam.gserviceaccount.com", unique_id = "104321098765432109876" }
+    } }
+  }
+  assert {
+    condition     = module.functions.alerts.ended == "federation_ended"
+    error_message = "Expected an alert when a study ends."
+  }
+  assert {
+    condition     = [for each in google_storage_managed_folder_iam_member.public : each.managed_folder] == ["cardio/public/"] && [for each in google_storage_managed_folder_iam_member.create_updates : each.managed_folder] == ["cardio/updates/hospital-a/"]
+    error_message = "Expected the consortium's folders."
+  }
+  assert {
+    condition     = strcontains(google_storage_managed_folder_iam_member.create_updates["cardio/hospital-a"].condition[0].expression, "/study.decision.json")
+    error_message = "Expected that a member may upload its decision."
+  }
+}
