@@ -34,12 +34,12 @@ class Cost:
     affordable_rounds: int
 
 
-def is_same_unit(budget: Budget | None, guarantee: Guarantee) -> bool:
+def is_same_unit(budget: Budget | None, guarantee: Guarantee | Budget) -> bool:
     """Return whether a budget can pay for a guarantee: the ε of different units never add up."""
     return budget is not None and (budget.unit, budget.adjacency) == (guarantee.unit, guarantee.adjacency)
 
 
-def dataset_for(client: ClientSettings, guarantee: Guarantee) -> str:
+def dataset_for(client: ClientSettings, guarantee: Guarantee | Budget) -> str:
     """Return the name of the ledger that pays. A data set has one per unit, so no approval gets a fresh budget."""
     if is_same_unit(client.budget, guarantee):
         return client.dataset
