@@ -40,6 +40,8 @@ ROLES: Mapping[str, Mapping[str, str]] = {
     "Take part in a federation (client)": {
         "join": "join",
         "check": "check",
+        "approve": "approve",
+        "withdraw": "withdraw",
         "keygen": "keygen",
         "client run": "client_run",
         "client job": "client_job",

@@ -4,49 +4,40 @@ import json
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import click
 
-from fedbucket.client.consent import agreed
 from fedbucket.client.data import client_source
 from fedbucket.commands.terminal import FILE, plain_errors
-from fedbucket.exchange.errors import FedbucketError, SettingsError
+from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import (
-    ClientSettings,
-    FederationSettings,
     FileFormat,
-    Numeric,
-    Table,
     read_client,
 )
 from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.exchange.visible import is_visible, visible
-from fedbucket.extras import require_extra
-from fedbucket.learners.built_in import task_file
 from fedbucket.models.files import replacing
-from fedbucket.operations.agreed_settings import find_agreed_settings
-from fedbucket.tables.checking import Checked
+from fedbucket.operations.agreed_settings import find_agreed_settings, find_task_file
+from fedbucket.operations.table_check import check_table, describe_findings
 from fedbucket.tables.declaring import format_declaration, update_declaration
-from fedbucket.tables.fitness import Fitness, assess
+from fedbucket.tables.fitness import assess
 from fedbucket.tables.progress import show_reading
 from fedbucket.tables.sources import Source
-from fedbucket.wording import count, percent, series, some
 
 
 @click.command(name="check")
 @click.argument("client", type=FILE)
-@click.option("--federation", metavar="NAME|FILE", help="The federation's name, or its federation.toml.")
+@click.option("--federation", metavar="NAME|FILE", help="The federation's or study's name, or its federation.toml.")
 @click.option("--fix", is_flag=True, help="Write the detected [file] section into CLIENT, then check again.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(client: Path, federation: str | None, as_json: bool, fix: bool = False) -> None:
     """Check your table against the agreed schema.
 
     CLIENT is a client.toml. The [table] schema is read from its parent bucket, or, before the start, from
-    federation.toml beside or above CLIENT. Nothing is sent. The output is computed without noise, so keep it private.
-    Exits with 1 if the table does not match.
+    federation.toml beside or above CLIENT. In a consortium, the default is the newest study. Nothing is sent. The
+    output is computed without noise, so keep it private. Exits with 1 if the table does not match.
     """
     with plain_errors(), show_reading(sys.stderr), tempfile.TemporaryDirectory() as cache:
         own = read_client(client)
@@ -60,11 +51,11 @@ def command(client: Path, federation: str | None, as_json: bool, fix: bool = Fal
             if fitness.proposed is not None:
                 _write_declaration(client, fitness.proposed)
                 fitness = assess(source := Source.of(source, fitness.proposed), settings.table)
-        found = _check(fitness, source, folder, own, settings, settings.table)
+        found = check_table(fitness, source, own, settings, find_task_file(folder, own, settings))
         click.echo(
             _as_json(found)
             if as_json
-            else visible("\n".join(_in_words(found, own.data if in_bucket(own.data) else source)))
+            else visible("\n".join(describe_findings(found, own.data if in_bucket(own.data) else source)))
         )
         if not found["fits"]:
             raise SystemExit(1)
@@ -81,103 +72,3 @@ def _write_declaration(client: Path, declared: FileFormat) -> None:
         draft.write_bytes(text.encode())
         shutil.copymode(client, draft)
     click.echo(visible(f"updated {client}:\n\n{format_declaration(declared)}"), err=True)
-
-
-def _check(
-    fitness: Fitness, source: str, folder: Path, own: ClientSettings, settings: FederationSettings, table: Table
-) -> dict[str, Any]:
-    checked, guarantee = fitness.checked, settings.guarantee
-    entry = settings.entry(own.id)
-    leaning = None
-    if checked.trained and not fitness.problems and not settings.uses_sums:  # the built-in sums read each row by itself
-        require_extra("client")
-        from fedbucket.learners.neural.row_independence import refuse_rows_that_lean_on_others
-        from fedbucket.learners.neural.task import load_task
-
-        task = load_task(task_file(folder, agreed(own, settings.name).task), table)
-        try:
-            leaning = refuse_rows_that_lean_on_others(task, source)
-        except FedbucketError as error:
-            leaning = str(error)
-    strange = [name for name, each in checked.columns.items() if each.is_mostly_unfit(checked.rows)]
-    measured = any(table.columns[name].kind != "category" for name in strange)  # other words count as "other"
-    is_unfit = measured if table.version == 1 else bool(fitness.problems)
-    most = max([checked.alike, *checked.people.values()])
-    protects_rows = guarantee is not None and guarantee.unit == "example"
-    has_room = entry is None or settings.has_room(own.id, checked.trained)
-    counted = (checked.trained_persons or 0, 0) if settings.protects_persons else (checked.trained, checked.held_out)
-    return {
-        "client": own.id,
-        "federation": settings.name,
-        "fits": not checked.missing_columns and checked.trained > 0 and leaning is None and not is_unfit and has_room,
-        **checked.model_dump(mode="json"),
-        "declared": entry.examples if entry else None,
-        "as_declared": has_room and (entry is None or entry.fits(*counted)),
-        "unit": guarantee.unit if guarantee else None,
-        "strange_columns": strange,
-        "problems": fitness.problems,
-        "notes": [*_describe_quartiles(checked, table), *fitness.notes],
-        "proposed_file": format_declaration(fitness.proposed) if fitness.proposed else None,
-        "rows_bear_on_each_other": leaning,
-        "privacy": guarantee.in_words if guarantee else None,
-        "epsilon": guarantee.epsilon if guarantee else None,
-        "epsilon_of_most_rows": guarantee.epsilon_together(most) if guarantee and protects_rows and most else None,
-    }
-
-
-def _describe_quartiles(checked: Checked, table: Table) -> Iterator[str]:
-    for name, quartiles in checked.quartiles.items():
-        if isinstance(column := table.columns[name], Numeric):
-            plausible = "plausible are {:g} to {:g}".format(*column.plausible) if column.plausible else "agreed in"
-            own = series([f"{each:.4g}" for each in quartiles])
-            yield f"{name!r} has the quartiles {own}; {plausible} {column.unit or ''}".rstrip()
-
-
-def _in_words(found: dict[str, Any], source: str) -> Iterator[str]:
-    """Yield what was found, one thing a line, the verdict last."""
-    if found["missing_columns"]:
-        yield f"{source} lacks agreed columns: {some(found['missing_columns'])}; rename them there, or agree on others"
-    if found["unknown_columns"]:
-        yield f"not agreed on, and not used: {some(found['unknown_columns'])}"
-    if not found["missing_columns"]:
-        yield f"{found['rows']} rows: {found['trained']} to train on, {found['held_out']} held out for evaluation"
-        yield from _rows_in_words(found)
-    if found["strange_columns"]:
-        yield f"most cells are not as agreed in {some(found['strange_columns'])}: look at unit, spelling and form"
-    if found["rows_bear_on_each_other"]:
-        yield found["rows_bear_on_each_other"]
-    if lines := found["skipped_lines"]:
-        yield f"left out as malformed: {count(len(lines), 'line')} ({some([str(line) for line in lines])})"
-    yield from (f"note: {note}" for note in found["notes"])
-    if found["proposed_file"]:
-        yield f"detected, and written to client.toml by --fix:\n\n{found['proposed_file']}"
-    yield from (f"problem: {problem}" for problem in found["problems"])
-    verdict = "fits" if found["fits"] else "does not fit"
-    yield f"{source} {verdict} what was agreed for {found['federation']}; nothing was sent"
-
-
-def _rows_in_words(found: dict[str, Any]) -> Iterator[str]:
-    rows = found["rows"] or 1
-    if found["without_target"]:
-        yield f"left out: {count(found['without_target'], 'row')} without a known target or person"
-    for name, column in found["columns"].items():
-        words = {"missing": "empty", "outside": "outside what was agreed", "unreadable": "no number or date"}
-        if unfit := [f"{percent(column[kind] / rows)} {said}" for kind, said in words.items() if column[kind]]:
-            strays = ", ".join(map(repr, list(found["strays"].get(name, ()))[:3]))
-            yield f"{name}: {series(unfit)}" + (strays and f" (such as {strays})")
-    if classes := [f"{level} {percent(number / rows)}" for level, number in found["classes"].items()]:
-        yield f"classes: {series(classes)}"
-    if found["unit"] == "person":
-        most = max(found["people"].values(), default=0)
-        yield f"{found['trained_persons']} persons to train on ({found['declared']} declared), up to {most} rows each"
-        yield f"ε = {found['epsilon']:g} covers all rows of a person together ({found['privacy']})"
-        return
-    if not found["as_declared"]:
-        yield f"declared are {found['declared']} rows, there are {found['trained']} to train on: agree on that number"
-    people = {f"the same {name}": most for name, most in found["people"].items() if most > 1}
-    people |= {"the same cells": found["alike"]} if found["alike"] > 1 else {}
-    for alike, most in people.items():
-        yield f"up to {most} rows have {alike}: are they one person's?"
-    if people and found["epsilon_of_most_rows"]:
-        together = f"ε = {found['epsilon_of_most_rows']:.3g} in place of {found['epsilon']:g}"
-        yield f"somebody with {max(people.values())} rows has {together} ({found['privacy']})"

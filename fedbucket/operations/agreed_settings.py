@@ -4,10 +4,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from fedbucket.client.consent import agreed
+from fedbucket.client.studies.tasks import Installed, find_task, list_task_files
+from fedbucket.exchange.consortium import proposal_key
 from fedbucket.exchange.errors import NotFound, SettingsError
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings, read_federation
 from fedbucket.exchange.stores import open_store
+from fedbucket.learners.built_in import task_file
+from fedbucket.runs.client_buckets import list_own_studies, open_federation, select_federation
 
 
 def find_agreed_settings(path: Path, client: ClientSettings, federation: str | None) -> FederationSettings:
@@ -26,7 +30,11 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
         if not Path(federation).is_file():
             raise SettingsError(federation, ["expected a federation.toml or a federation's name; no such file exists"])
         settings = read_federation(Path(federation))
+        if client.consortium and client.agreement_on(settings.name) is None:
+            return settings  # a draft, which nobody has agreed to yet
         return _check_pin(Path(federation), settings, agreed(client, settings.name))
+    if client.consortium and federation not in names:
+        return _find_study(path, client, federation)
     if federation is None and len(names) != 1:
         raise SettingsError(str(path), [f"agreement: expected one, or --federation with one of {', '.join(names)}"])
     agreement = agreed(client, federation or names[0])
@@ -34,6 +42,32 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
         with suppress(NotFound):  # it has not started
             return read_settings(open_store(agreement.parent, client.identity), agreement.federation)
     return _read_nearby(path, agreement)
+
+
+def find_task_file(folder: Path, client: ClientSettings, settings: FederationSettings) -> Path | None:
+    """Return the file of the PyTorch task that would read the table; None if the model is fitted from sums.
+
+    Raises:
+        ConsentRefused: a study names a task that is not installed in `folder`.
+    """
+    if settings.uses_sums:
+        return None
+    if (agreement := client.agreement_on(settings.name)) is not None:
+        return task_file(folder, agreement.task)
+    return task_file(folder, find_task(Installed(tasks=list_task_files(folder), has_torch=True), settings))
+
+
+def _find_study(path: Path, client: ClientSettings, wanted: str | None) -> FederationSettings:
+    """Return the settings of the named study, else of the newest one, else the draft beside the client.toml."""
+    studies, draft = list_own_studies(client), path.resolve().with_name("federation.toml")
+    if not studies and wanted is None:
+        if not draft.is_file():
+            raise SettingsError(str(path), [f"has no study yet: expected a draft in {draft}, or --federation FILE"])
+        return read_federation(draft)
+    names = [select_federation(studies, wanted, str(path))] if wanted else studies
+    stores = {name: open_federation(client, name, str(path)) for name in names}
+    newest = max(names, key=lambda name: stores[name].stat(proposal_key(name)).created)
+    return read_settings(stores[newest], newest)
 
 
 def _read_nearby(path: Path, agreement: Agreement) -> FederationSettings:

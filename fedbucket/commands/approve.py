@@ -1,0 +1,264 @@
+"""`fedbucket approve`."""
+
+import json
+import math
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from shutil import get_terminal_size
+from textwrap import fill
+from typing import get_args
+
+import click
+from pydantic import TypeAdapter, ValidationError
+
+from fedbucket.client.studies.approvals import find_approval
+from fedbucket.client.studies.member import Member
+from fedbucket.commands.deciding import APPROVER, confirm, describe_relay, name_approver
+from fedbucket.commands.terminal import FILE, is_interactive, plain_errors
+from fedbucket.exchange.consortium import DeclineCode
+from fedbucket.exchange.errors import ConsentRefused, FedbucketError, NotFound
+from fedbucket.exchange.settings import Seconds
+from fedbucket.exchange.visible import visible
+from fedbucket.extras import own_errors
+from fedbucket.operations.local_checks import run_local_checks
+from fedbucket.operations.member_access import (
+    is_waiting,
+    open_member,
+    read_own_decision,
+    refresh_study,
+    relay_decision,
+    study_store,
+)
+from fedbucket.operations.review import Review, approve_study, decline_study, review_study
+from fedbucket.operations.review_sheet import write_sheet
+from fedbucket.operations.review_text import describe_budget, describe_decision, list_sections, review_json
+from fedbucket.runs.client_buckets import list_own_studies, select_federation
+from fedbucket.tables.progress import show_reading
+
+_LONGEST_LIFETIME = 3650 * 86400
+_WIDTH, _MARGIN = 110, 10  # columns of the review, and of its headings
+
+
+@dataclass(frozen=True)
+class _Answers:
+    """The flags that answer prompts, and whether the remaining ones may be asked."""
+
+    yes: bool
+    fingerprint: str | None
+    partial: bool
+    unchecked_data: bool
+    can_ask: bool
+
+
+def _parse_lifetime(_context: click.Context, _parameter: click.Parameter, value: str) -> int:
+    try:
+        seconds: int = TypeAdapter(Seconds).validate_python(value)
+    except ValidationError:
+        seconds = 0
+    if not 0 < seconds <= _LONGEST_LIFETIME:
+        raise click.BadParameter(f"expected a duration from 1s to 3650d, such as 12h or 60d, got {value!r}")
+    return seconds
+
+
+def _parse_epsilon(value: str) -> float:
+    if not 0 < (epsilon := click.FLOAT(value)) < math.inf:
+        raise click.BadParameter(f"expected a positive number, got {value!r}")
+    return float(epsilon)
+
+
+@click.command(name="approve")
+@click.argument("client", type=FILE)
+@click.argument("study", required=False)
+@click.option("--show", is_flag=True, help="Show the study and write the sheet, without deciding.")
+@click.option("--decline", type=click.Choice(get_args(DeclineCode)), help="Refuse. The parent learns only this code.")
+@click.option("--yes", is_flag=True, help="Skip the final confirmation. It answers no other question.")
+@click.option("--fingerprint", help="The member list's fingerprint, as the other members see it.")
+@click.option("--partial", is_flag=True, help="Approve although the budget pays for only the first rounds.")
+@click.option("--unchecked-data", is_flag=True, help="Approve although you cannot read the data.")
+@click.option(
+    "--other-budget", type=_parse_epsilon, metavar="EPSILON", help="Grant a separate ledger for the study's unit."
+)
+@click.option(
+    "--expires",
+    default="60d",
+    show_default=True,
+    callback=_parse_lifetime,
+    metavar="DURATION",
+    help="How long the approval lasts.",
+)
+@APPROVER
+@click.option(
+    "--sheet",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="The printable HTML sheet  [default: approval-STUDY.html beside CLIENT]",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, and ask nothing.")
+def command(
+    client: Path,
+    study: str | None,
+    show: bool,
+    decline: DeclineCode | None,
+    yes: bool,
+    fingerprint: str | None,
+    partial: bool,
+    unchecked_data: bool,
+    other_budget: float | None,
+    expires: int,
+    approver: str | None,
+    sheet: Path | None,
+    as_json: bool,
+) -> None:
+    """Review a consortium's study, and approve or decline it.
+
+    CLIENT is a member's client.toml. STUDY defaults to the only one that waits for your decision. An approval reserves
+    the study's privacy cost until the study ends, you withdraw, or the approval expires. Exits with 1 if no decision
+    was recorded, except with --show.
+    """
+    if show and (decline or yes):
+        raise click.UsageError("--show decides nothing: leave out --yes and --decline")
+    if sheet is not None and sheet.suffix not in {".html", ".htm"}:
+        raise click.UsageError(f"--sheet: expected a file name that ends in .html, got {str(sheet)!r}")
+    answers = _Answers(yes, fingerprint, partial, unchecked_data, is_interactive() and not as_json)
+    with plain_errors("secure", after="`fedbucket studies` shows whether a decision was recorded"):
+        member = open_member(client)
+        settings = refresh_study(member, _select_study(member, study, str(client)))
+        if not show:
+            _require_undecided(member, settings.name)
+        with show_reading(sys.stderr):
+            checks = None if decline else run_local_checks(member, client.resolve().parent, settings)
+        review = review_study(member, settings, checks, other_budget)
+        written = _save_sheet(client, sheet, member, review, keep=review.approval is not None)
+        if not as_json:
+            click.echo(visible(f"{settings.name}, for {member.id}"))
+            _print_sections(list_sections(review) | {"Sheet": [str(written)] if written else []})
+        not_sent = None
+        try:
+            if not show:
+                review = _decide(member, review, decline, answers, name_approver(approver), expires)
+                not_sent = relay_decision(client, member, settings.name)
+                written = written and _save_sheet(client, None, member, review, default=written)
+        finally:
+            if as_json:
+                is_sent = None if show or review.approval is None else not_sent is None
+                fields = {"sheet": written and str(written), "sent": is_sent}
+                click.echo(json.dumps(review_json(review) | fields, indent=2))
+        if not as_json:
+            obstacles = [] if review.approval else [f"It cannot be approved: {each}" for each in review.refusals]
+            _print_sections(
+                {"Decision": [describe_decision(review), *(obstacles if show else [describe_relay(not_sent)])]}
+            )
+
+
+def _select_study(member: Member, wanted: str | None, source: str) -> str:
+    studies = list_own_studies(member.client.settings)
+    if wanted is not None:
+        return select_federation(studies, wanted, source, "by its full name")
+    waiting = [
+        name for name in studies if find_approval(member, name) is None and is_waiting(study_store(member, name), name)
+    ]
+    if not waiting:
+        is_relayed = any(membership.relayed for membership in member.client.settings.consortium)
+        delay = " A new study appears after the function's next sweep." * is_relayed
+        raise NotFound(f"no study waits for a decision of {member.id}: `fedbucket studies` lists all.{delay}")
+    return select_federation(waiting, None, source, "as STUDY")
+
+
+def _require_undecided(member: Member, study: str) -> None:
+    if (decision := read_own_decision(member, study)) != "undecided":
+        advice = " To leave the study, run `fedbucket withdraw`." * (decision == "approved")
+        raise ConsentRefused(f"{member.id} has already decided on {study}: {decision}. That cannot be changed.{advice}")
+    if not is_waiting(member.state, study):
+        raise ConsentRefused(f"{study} no longer waits for approvals: it has started or ended")
+
+
+def _decide(
+    member: Member, review: Review, decline: DeclineCode | None, answers: _Answers, approver: str, lifetime: int
+) -> Review:
+    """Ask what the flags leave open, record the decision, and return the review with it."""
+    name = review.settings.name
+    if decline is None:
+        review = _clear_obstacles(member, review, answers)
+    confirm(f"{'Decline' if decline else 'Approve'} {name}?", "--yes", answers.yes, answers.can_ask)
+    refresh_study(member, name)  # a person may have taken hours
+    _require_undecided(member, name)
+    if decline is None:
+        approval = approve_study(member, review, approver, lifetime)
+    else:
+        approval = decline_study(member, review.settings, decline, approver)
+    return replace(review, approval=approval, decision=read_own_decision(member, name))
+
+
+def _clear_obstacles(member: Member, review: Review, answers: _Answers) -> Review:
+    """Return the review to approve, with any budget granted meanwhile; raises ConsentRefused."""
+    if review.needs_budget and not review.refusals:
+        if not answers.can_ask:
+            raise ConsentRefused(
+                "nothing was recorded: the study protects a unit that has no budget. Open a separate ledger for it "
+                "with --other-budget EPSILON, or use --decline budget"
+            )
+        epsilon = click.prompt("Total ε to grant for this unit, over all studies", value_proc=_parse_epsilon)
+        review = review_study(member, review.settings, review.checks, epsilon)
+        _print_sections({"Budget": list(describe_budget(review))})
+    if review.refusals:
+        raise ConsentRefused("\n  ".join([f"{review.settings.name} cannot be approved:", *review.refusals]))
+    if review.checks is not None and review.checks.data == "unreadable":
+        question = "The data cannot be read from here. Approve without checking them?"
+        confirm(question, "--unchecked-data", answers.unchecked_data, answers.can_ask)
+    if (rounds := review.affordable_rounds) is not None:
+        question = f"The budget pays for only {rounds} of {review.settings.total_rounds} rounds. Approve those?"
+        confirm(question, "--partial", answers.partial, answers.can_ask)
+    _confirm_members(review, answers)
+    return review
+
+
+def _confirm_members(review: Review, answers: _Answers) -> None:
+    assert review.members is not None, "a missing list is a refusal"
+    given = answers.fingerprint
+    if given is None and review.needs_fingerprint:
+        advice = (
+            "The member list is new. Ask the other members, not the parent, for the fingerprint that `fedbucket "
+            "approve --show` prints for them"
+        )
+        if not answers.can_ask:
+            raise ConsentRefused(f"nothing was recorded. {advice}, and pass it with --fingerprint")
+        given = click.prompt(f"{advice}.\nTheir fingerprint")
+    if given is not None and re.sub(r"[\s-]", "", given).lower() != review.members.fingerprint.replace("-", ""):
+        raise ConsentRefused(
+            f"nothing was recorded: the member list here has the fingerprint {review.members.fingerprint}, not "
+            f"{given!r}. Unless that is a typo, members were shown different lists: use --decline members"
+        )
+
+
+def _save_sheet(
+    client: Path, named: Path | None, member: Member, review: Review, keep: bool = False, default: Path | None = None
+) -> Path | None:
+    """Write the sheet and return its path. Only a sheet that the user has `named` is worth failing for.
+
+    Args:
+        keep: leave an existing default sheet as it is, because it records the budget at the time of the decision.
+    """
+    path = named or default or client.with_name(f"approval-{review.settings.name}.html")
+    try:
+        with own_errors("report"):
+            if named or not (keep and path.exists()):
+                write_sheet(path, review, member.clock())
+    except FedbucketError as error:
+        if named:
+            raise
+        click.echo(visible(f"warning: the sheet was not written: {error}"), err=True)
+        return None
+    return path
+
+
+def _print_sections(sections: Mapping[str, Sequence[str]]) -> None:
+    """Print paragraphs beside their headings. The parent's line breaks are dropped, so its text cannot forge one."""
+    width = max(min(get_terminal_size().columns - 1, _WIDTH), 4 * _MARGIN)
+    for heading, paragraphs in sections.items():
+        for index, paragraph in enumerate(paragraphs):
+            text = " ".join(visible(paragraph).split())
+            first = ("" if index else heading).ljust(_MARGIN)
+            rest = " " * (_MARGIN + 2)
+            click.echo(fill(text, width, initial_indent=first, subsequent_indent=rest, break_on_hyphens=False))

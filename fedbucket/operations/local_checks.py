@@ -1,0 +1,79 @@
+"""Whether a member can run a study: its task and its data. A person sees the result, and nothing is sent."""
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Literal
+
+from fedbucket.client.data import client_source
+from fedbucket.client.input_checks import check_data
+from fedbucket.client.studies.member import Member
+from fedbucket.client.studies.tasks import find_task, installed_here, read_installed
+from fedbucket.exchange.errors import ConsentRefused, FedbucketError, StoreError
+from fedbucket.exchange.settings import ClientSettings, FederationSettings
+from fedbucket.learners.built_in import task_file
+from fedbucket.operations.table_check import check_table, describe_findings
+from fedbucket.tables.fitness import assess
+
+DataVerdict = Literal["fits", "unfit", "unreadable", "unchecked"]
+
+
+@dataclass(frozen=True)
+class LocalChecks:
+    """The result of all local checks.
+
+    Attributes:
+        task_problem: why the deployment cannot run the study's task; None if it can.
+        data: "unreadable" if this person cannot read them, "unchecked" if there is no schema to check them against.
+        details: what was found in the data. It has no noise, so it is not for the sheet.
+    """
+
+    task_problem: str | None
+    data: DataVerdict
+    details: list[str] = field(default_factory=list)
+
+
+def run_local_checks(member: Member, folder: Path, settings: FederationSettings) -> LocalChecks:
+    """Run every check that precedes an approval; `folder` is that of the client.toml."""
+    task_path = None
+    if not settings.uses_sums:
+        with suppress(ConsentRefused):  # an approver's machine needs neither PyTorch nor the task
+            task_path = task_file(folder, find_task(installed_here(member), settings))
+    return LocalChecks(_check_task(member, settings), *_check_data(member.client.settings, folder, settings, task_path))
+
+
+def _check_task(member: Member, settings: FederationSettings) -> str | None:
+    membership = member.membership(settings.name)
+    installed = read_installed(member.state, membership.name)
+    if installed is None and membership.relayed and not settings.uses_sums:
+        return "the function has not yet recorded which tasks it has: wait for its next sweep"
+    try:
+        find_task(installed or installed_here(member), settings)
+    except ConsentRefused as error:
+        return str(error)
+    return None
+
+
+def _check_data(
+    client: ClientSettings, folder: Path, settings: FederationSettings, task_path: Path | None
+) -> tuple[DataVerdict, list[str]]:
+    access = check_data(client, folder)
+    if access.came == "empty":
+        return "unfit", [f"{client.data} is empty"]
+    if access.sound is False or (access.sound is None and settings.table is not None):
+        return "unreadable", [access.came if access.sound is False else f"{client.data}: no such file or bucket"]
+    if settings.table is None:
+        return "unchecked", []
+    try:
+        with TemporaryDirectory() as cache:
+            source = client_source(folder, client, Path(cache))
+            found = check_table(assess(source, settings.table), source, client, settings, task_path)
+    except (StoreError, OSError) as error:
+        return "unreadable", [str(error)]
+    except FedbucketError as error:
+        return "unfit", [str(error)]
+    *details, _verdict = describe_findings(found, client.data)
+    if task_path is None and not settings.uses_sums:
+        details.append("not checked without PyTorch and the task: whether each row is encoded by itself")
+    return "fits" if found["fits"] else "unfit", details

@@ -1,0 +1,119 @@
+"""A client's table against a federation's schema and declared counts, for `check` and `approve`."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from fedbucket.exchange.errors import FedbucketError
+from fedbucket.exchange.settings import ClientSettings, FederationSettings, Numeric, Table
+from fedbucket.extras import require_extra
+from fedbucket.tables.checking import Checked
+from fedbucket.tables.declaring import format_declaration
+from fedbucket.tables.fitness import Fitness
+from fedbucket.wording import count, percent, series, some
+
+
+def check_table(
+    fitness: Fitness, source: str, own: ClientSettings, settings: FederationSettings, task_path: Path | None
+) -> dict[str, Any]:
+    """Return the findings, as `check --json` prints them. They have no noise, so they must stay with the client.
+
+    Args:
+        task_path: the PyTorch task whose encoding of rows is tried; None skips that.
+    """
+    checked, guarantee, table = fitness.checked, settings.guarantee, settings.table
+    assert table is not None, "only a table has a schema"
+    entry = settings.entry(own.id)
+    leaning = None
+    if checked.trained and not fitness.problems and task_path is not None:
+        require_extra("client")
+        from fedbucket.learners.neural.row_independence import refuse_rows_that_lean_on_others
+        from fedbucket.learners.neural.task import load_task
+
+        task = load_task(task_path, table)
+        try:
+            leaning = refuse_rows_that_lean_on_others(task, source)
+        except FedbucketError as error:
+            leaning = str(error)
+    strange = [name for name, each in checked.columns.items() if each.is_mostly_unfit(checked.rows)]
+    measured = any(table.columns[name].kind != "category" for name in strange)  # other words count as "other"
+    is_unfit = measured if table.version == 1 else bool(fitness.problems)
+    most = max([checked.alike, *checked.people.values()])
+    protects_rows = guarantee is not None and guarantee.unit == "example"
+    has_room = entry is None or settings.has_room(own.id, checked.trained)
+    counted = (checked.trained_persons or 0, 0) if settings.protects_persons else (checked.trained, checked.held_out)
+    return {
+        "client": own.id,
+        "federation": settings.name,
+        "fits": not checked.missing_columns and checked.trained > 0 and leaning is None and not is_unfit and has_room,
+        **checked.model_dump(mode="json"),
+        "declared": entry.examples if entry else None,
+        "as_declared": has_room and (entry is None or entry.fits(*counted)),
+        "unit": guarantee.unit if guarantee else None,
+        "strange_columns": strange,
+        "problems": fitness.problems,
+        "notes": [*_describe_quartiles(checked, table), *fitness.notes],
+        "proposed_file": format_declaration(fitness.proposed) if fitness.proposed else None,
+        "rows_bear_on_each_other": leaning,
+        "privacy": guarantee.in_words if guarantee else None,
+        "epsilon": guarantee.epsilon if guarantee else None,
+        "epsilon_of_most_rows": guarantee.epsilon_together(most) if guarantee and protects_rows and most else None,
+    }
+
+
+def _describe_quartiles(checked: Checked, table: Table) -> Iterator[str]:
+    for name, quartiles in checked.quartiles.items():
+        if isinstance(column := table.columns[name], Numeric):
+            plausible = "plausible are {:g} to {:g}".format(*column.plausible) if column.plausible else "agreed in"
+            own = series([f"{each:.4g}" for each in quartiles])
+            yield f"{name!r} has the quartiles {own}; {plausible} {column.unit or ''}".rstrip()
+
+
+def describe_findings(found: dict[str, Any], source: str) -> Iterator[str]:
+    """Yield what was found, one thing a line, the verdict last."""
+    if found["missing_columns"]:
+        yield f"{source} lacks agreed columns: {some(found['missing_columns'])}; rename them there, or agree on others"
+    if found["unknown_columns"]:
+        yield f"not agreed on, and not used: {some(found['unknown_columns'])}"
+    if not found["missing_columns"]:
+        yield f"{found['rows']} rows: {found['trained']} to train on, {found['held_out']} held out for evaluation"
+        yield from _rows_in_words(found)
+    if found["strange_columns"]:
+        yield f"most cells are not as agreed in {some(found['strange_columns'])}: look at unit, spelling and form"
+    if found["rows_bear_on_each_other"]:
+        yield found["rows_bear_on_each_other"]
+    if lines := found["skipped_lines"]:
+        yield f"left out as malformed: {count(len(lines), 'line')} ({some([str(line) for line in lines])})"
+    yield from (f"note: {note}" for note in found["notes"])
+    if found["proposed_file"]:
+        yield f"detected, and written to client.toml by --fix:\n\n{found['proposed_file']}"
+    yield from (f"problem: {problem}" for problem in found["problems"])
+    verdict = "fits" if found["fits"] else "does not fit"
+    yield f"{source} {verdict} what was agreed for {found['federation']}; nothing was sent"
+
+
+def _rows_in_words(found: dict[str, Any]) -> Iterator[str]:
+    rows = found["rows"] or 1
+    if found["without_target"]:
+        yield f"left out: {count(found['without_target'], 'row')} without a known target or person"
+    for name, column in found["columns"].items():
+        words = {"missing": "empty", "outside": "outside what was agreed", "unreadable": "no number or date"}
+        if unfit := [f"{percent(column[kind] / rows)} {said}" for kind, said in words.items() if column[kind]]:
+            strays = ", ".join(map(repr, list(found["strays"].get(name, ()))[:3]))
+            yield f"{name}: {series(unfit)}" + (strays and f" (such as {strays})")
+    if classes := [f"{level} {percent(number / rows)}" for level, number in found["classes"].items()]:
+        yield f"classes: {series(classes)}"
+    if found["unit"] == "person":
+        most = max(found["people"].values(), default=0)
+        yield f"{found['trained_persons']} persons to train on ({found['declared']} declared), up to {most} rows each"
+        yield f"ε = {found['epsilon']:g} covers all rows of a person together ({found['privacy']})"
+        return
+    if not found["as_declared"]:
+        yield f"declared are {found['declared']} rows, there are {found['trained']} to train on: agree on that number"
+    people = {f"the same {name}": most for name, most in found["people"].items() if most > 1}
+    people |= {"the same cells": found["alike"]} if found["alike"] > 1 else {}
+    for alike, most in people.items():
+        yield f"up to {most} rows have {alike}: are they one person's?"
+    if people and found["epsilon_of_most_rows"]:
+        together = f"ε = {found['epsilon_of_most_rows']:.3g} in place of {found['epsilon']:g}"
+        yield f"somebody with {max(people.values())} rows has {together} ({found['privacy']})"

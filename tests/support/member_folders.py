@@ -1,0 +1,138 @@
+"""A consortium in folders, whose members use the commands on real tables."""
+
+import json
+import os
+from pathlib import Path
+
+import numpy as np
+from click.testing import CliRunner
+
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.aggregator.studies import propose
+from fedbucket.client.deployment import deployed, member_of
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.studies import relay
+from fedbucket.client.studies.private_keys import create_signing_key
+from fedbucket.commands import main
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import MemberEntry, Members, list_member_lists, read_members
+from fedbucket.exchange.settings import FederationSettings, read_client, validate
+from fedbucket.exchange.signatures import verifying_key
+from fedbucket.exchange.stores import open_store
+from fedbucket.operations.start import first_table_model
+
+NAME, ID, ROWS = "grove", "1" * 64, 400
+PRIVACY = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
+TABLE = {
+    "version": 2,
+    "task": "classification",
+    "target": "sick",
+    "model": "additive",
+    "columns": {
+        "sick": {"kind": "category", "levels": ["no", "yes"]},
+        "smoker": {"kind": "category", "levels": ["no", "yes"]},
+    },
+}
+CLIENT = """id = "{client}"
+data = "rows.csv"
+state = "{folder}/state"
+approvals = "{folder}/approvals"
+masking_keys = "{folder}/keys"
+budget = {{ unit = "example", adjacency = "add-or-remove", epsilon = {budget}, delta = 1e-5 }}
+[[consortium]]
+name = "grove"
+id = "{id}"
+parent = "{parent}"
+"""
+
+
+def run(*words, **options):
+    """Run a command. An exception that would be a traceback fails the test."""
+    return CliRunner().invoke(main, [str(word) for word in words], catch_exceptions=False, **options)
+
+
+def text(result):
+    return " ".join(result.output.split())
+
+
+def read_json(*words):
+    return json.loads(run(*words, "--json").stdout)
+
+
+class MemberFolders:
+    """The member "birch" is relayed: its client.toml names a parent bucket and a key store that cannot be opened."""
+
+    def __init__(self, root: Path, clients=("alder", "birch"), budget=6.0):
+        self.root, self.budget, self.entries = root, budget, []
+        self.bucket = open_store((root / "parent").as_uri())
+        for client in clients:
+            self.join(client)
+
+    def file(self, client):
+        return self.root / client / "client.toml"
+
+    def join(self, client):
+        folder = self.root / client
+        folder.mkdir()
+        random = np.random.default_rng(len(self.entries))
+        smokers = random.random(ROWS) < 0.5
+        rows = zip(smokers, smokers ^ (random.random(ROWS) < 0.2), strict=True)
+        lines = [",".join("yes" if cell else "no" for cell in row) for row in rows]
+        (folder / "rows.csv").write_text("\n".join(["smoker,sick", *lines]))
+        own = CLIENT.format(client=client, folder=folder.as_uri(), budget=self.budget, id=ID, parent=self.bucket.url)
+        (folder / "function.toml").write_text(own)
+        if client == "birch":
+            own = own.replace(self.bucket.url, "file://nowhere/parent") + "relayed = true\n"
+            own = own.replace(f"{folder.as_uri()}/keys", "file://nowhere/keys")
+        self.file(client).write_text(own)
+        state = self.member(client).state
+        Ledger(state, "data").open("example", "add-or-remove", os.urandom(32))
+        key = create_signing_key(state, NAME, os.urandom)
+        self.entries.append(MemberEntry(id=client, signing_key=verifying_key(key)))
+        members = Members(consortium=NAME, id=ID, members=tuple(self.entries))
+        self.bucket.create(str(keys.Members(NAME, len(list_member_lists(self.bucket, NAME)))), members.to_bytes())
+
+    def member(self, client):
+        folder = self.root / client
+        settings = read_client(folder / "function.toml")
+        return member_of(deployed(settings, folder, folder / "cache", "test", is_function=False), folder, "test")
+
+    @property
+    def fingerprint(self):
+        return read_members(self.bucket, NAME).fingerprint
+
+    def start(self, study="first", terms=None, model=None, **sections):
+        own = {"purpose": "Who falls ill?", "members_sha256": read_members(self.bucket, NAME).sha256} | (terms or {})
+        content = {
+            "name": f"{NAME}.{study}",
+            "rounds": 2,
+            "round": {"quorum": len(self.entries), "deadline": "1h"},
+            "train": {"learning_rate": 1.0},
+            "privacy": PRIVACY,
+            "table": TABLE,
+            "study": own,
+            "client": [{"id": entry.id, "examples": ROWS} for entry in self.entries],
+        }
+        settings = validate(FederationSettings, content | sections, "test")
+        propose(self.bucket, settings, model or first_table_model(settings))
+        self.sweep("birch")
+        return settings
+
+    def approve(self, client, *flags):
+        return run("approve", self.file(client), *flags, "--yes", "--fingerprint", self.fingerprint)
+
+    def sweep(self, client):
+        """Poll as the function does for "birch", and as `client run` does for the others."""
+        if client == "birch":
+            relay.sweep(self.member(client))
+        else:
+            run("client", "run", self.file(client), "--once")
+
+    def step(self, times=1):
+        for _ in range(times):
+            parent_rounds.sweep(parent_rounds.Parent(self.bucket, open_store, 540), os.urandom(4).hex())
+            for entry in self.entries:
+                self.sweep(entry.id)
+
+    def reservations(self, client, dataset="data"):
+        return list(Ledger(self.member(client).state, dataset).chain().reservations.values())
