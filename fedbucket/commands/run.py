@@ -3,13 +3,12 @@
 import json
 import signal
 import sys
-import tomllib
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import click
 
+from fedbucket.commands.changes import parse_change
 from fedbucket.commands.compare import in_words
 from fedbucket.commands.emulators import run_on_emulators
 from fedbucket.commands.results import results_in_words
@@ -84,7 +83,7 @@ def command(
         run_on_emulators(federation, emulators, out, init, chaos, as_json)
         return
     with plain_errors(None, *([_ANEW] if simulate else [])), show_reading(None if as_json else sys.stderr):
-        changes = dict(_change(each) for each in changed) | ({"rounds": rounds} if rounds else {})
+        changes = dict(parse_change(each) for each in changed) | ({"rounds": rounds} if rounds else {})
         require_run_extra(read_federation(federation, changes))
         from fedbucket.local.progress import log_beside_the_line  # here and not above: --help needs none of it
         from fedbucket.local.run import run_federation
@@ -120,14 +119,3 @@ def _seeds_result(runs: list[RunFolder], settings: FederationSettings, as_json: 
         return json.dumps(found.in_json | {"composed": together}, indent=2)
     cost = [f"all {len(runs)} runs together: {composed[1]}", SCRATCH_LEDGERS] if composed else []
     return "\n".join([in_words(found), *cost, *(f"results: {run.path}" for run in runs)])
-
-
-def _change(written: str) -> tuple[str, Any]:
-    """Return a setting's path and its value, which is TOML, or else text that needs no quotes, or a number like .1."""
-    name, equals, value = written.partition("=")
-    if not equals:
-        raise click.UsageError(f"--set {written}: expected SETTING=VALUE, such as train.learning_rate=0.1")
-    try:
-        return name, tomllib.loads(f"value = {value}")["value"]
-    except tomllib.TOMLDecodeError:
-        return name, float(f"0{value}") if value[:1] == "." and value[1:].isdecimal() else value

@@ -1,21 +1,39 @@
 """`fedbucket start`."""
 
+import json
 import secrets
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
 
+from fedbucket.commands.changes import parse_change
 from fedbucket.commands.terminal import FILE, TASK, is_interactive, plain_errors
-from fedbucket.exchange.settings import FederationSettings, read_federation
-from fedbucket.exchange.statement import privacy_statement
-from fedbucket.exchange.stores import open_store
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import Members, list_studies, read_members
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.settings import FederationSettings, by_path, read_federation, read_toml
+from fedbucket.exchange.statement import NO_PRIVACY, privacy_statement
+from fedbucket.exchange.stores import Store, open_store
 from fedbucket.exchange.stores.create_only import require_create_only
+from fedbucket.exchange.visible import visible
+from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.operations import start as starting
 from fedbucket.operations.disclosure import list_public_facts
+from fedbucket.operations.membership import find_consortium
+from fedbucket.operations.protection import list_weakenings
+from fedbucket.operations.study_plan import StudyRequest, plan_first_study, plan_next_study
+
+_NO_MODEL = (
+    "pass --task for its initial weights, --init for given weights, or both to check the weights against the task. "
+    "For a consortium's study, add --purpose"
+)
 
 
 @click.command(name="start")
-@click.argument("federation", type=FILE)
+@click.argument("federation", type=FILE, required=False)
 @click.option("--parent", required=True, metavar="URL", help="The parent bucket.")
 @click.option(
     "--task",
@@ -24,41 +42,163 @@ from fedbucket.operations.disclosure import list_public_facts
 )
 @click.option("--init", type=FILE, help="Initial weights (safetensors or .npz).")
 @click.option("--yes", is_flag=True, help="Publish a table's schema without asking.")
-def command(federation: Path, parent: str, task: Path | None, init: Path | None, yes: bool = False) -> None:
-    """Start a federation in a parent bucket.
+@click.option("--purpose", metavar="TEXT", help="Propose a study to the bucket's consortium, for this purpose.")
+@click.option("--consortium", metavar="NAME", help="The consortium, if the bucket holds several.")
+@click.option("--from", "earlier", metavar="STUDY", help="Derive the study from an earlier one instead of FEDERATION.")
+@click.option("--name", metavar="STUDY", help="The study's name  [default: the one in FEDERATION]")
+@click.option("--set", "changed", multiple=True, metavar="SETTING=VALUE", help="Override a setting of the study.")
+@click.option("--without", multiple=True, metavar="CLIENT", help="Leave a member out of the study.")
+@click.option("--with", "including", multiple=True, metavar="CLIENT", help="Include a member that --from left out.")
+@click.option("--statistics", is_flag=True, help="Release only histograms of the table, and fit no model.")
+@click.option(
+    "--secure-aggregation/--no-secure-aggregation",
+    "masked",
+    default=None,
+    help="Require secure aggregation in the study, or turn it off  [default: on where possible]",
+)
+@click.option("--allow-weaker", is_flag=True, help="Accept weaker protection than that of the --from study.")
+def command(
+    federation: Path | None,
+    parent: str,
+    task: Path | None,
+    init: Path | None,
+    yes: bool = False,
+    purpose: str | None = None,
+    consortium: str | None = None,
+    earlier: str | None = None,
+    name: str | None = None,
+    changed: tuple[str, ...] = (),
+    without: tuple[str, ...] = (),
+    including: tuple[str, ...] = (),
+    statistics: bool = False,
+    masked: bool | None = None,
+    allow_weaker: bool = False,
+) -> None:
+    """Start a federation, or propose a study to a consortium.
 
     FEDERATION is a federation.toml. Prints the privacy guarantee and the expected noise, checks that the bucket
     supports conditional writes, and publishes the settings and global model 0, which opens the first round. Running it
     again changes nothing: a started federation is immutable.
+
+    With --purpose or --from it is a study: its roster is the consortium's member list, and it starts when the members
+    have approved it.
     """
+    if (federation is None) == (earlier is None):
+        raise click.UsageError("expected either FEDERATION or --from STUDY")
+    if earlier is not None and name is None:
+        raise click.UsageError("--from needs --name for the new study")
     with plain_errors():
-        settings = read_federation(federation)
-        model = _model(settings, task, init)
-        if settings.guarantee is not None:
-            click.echo(f"each client's data: {privacy_statement(settings)}")
-        if sentence := starting.noise_of(settings, model):
-            click.echo(sentence)
-        if not starting.learned_without_noise(settings) and (facts := list_public_facts(settings)):
-            click.echo("\n  ".join(["Every party will see the following, and ε does not cover it:", *facts]))
-            if is_interactive() and not yes:
-                click.confirm("Publish this?", abort=True)
+        draft = read_toml(federation) if federation else {}
+        if purpose is None and consortium is None and earlier is None and "study" not in draft:
+            if name or changed or without or including or statistics or masked is not None or allow_weaker:
+                raise click.UsageError("these options apply only to a consortium's study: add --purpose")
+            assert federation is not None, "checked above"
+            settings = read_federation(federation)
+            _publish(parent, settings, _model(settings, task, init), yes)
+            click.echo(f'\nclients pin, in client.toml:\nsettings_sha256 = "{settings.sha256}"')
+            return
+        changes = dict(map(parse_change, changed)) | ({"table.model": "statistics"} if statistics else {})
+        digest = sha256(task.read_bytes()) if task and task not in BUILT_IN.values() else None
+        request = StudyRequest(name, purpose, changes, without, including, masked, digest)
         store = open_store(parent)
-        require_create_only(store, f"{settings.name}/public/", secrets.token_hex(6))
-        for key in starting.start(store, settings, model):
-            click.echo(f"{store.url}/{key}")
-        click.echo(f'\nclients pin, in client.toml:\nsettings_sha256 = "{settings.sha256}"')
+        members = find_consortium(store, consortium or keys.consortium_of(earlier or name or str(draft.get("name"))))
+        if earlier is None:
+            base, plan = None, plan_first_study(draft, str(federation), members, request)
+        else:
+            base, base_members = _read_study(store, members, earlier)
+            plan = plan_next_study(base, base_members, members, request)
+        for line in (*plan.notes, *(_describe_changes(base, plan.settings) if base else ())):
+            click.echo(visible(line))
+        if base is not None:
+            _refuse_weaker(base, plan.settings, allow_weaker)
+        _publish(parent, plan.settings, _study_model(store, plan.settings, base, task, init), yes)
+        click.echo("\n".join(_next_steps(plan.settings, members)))
+
+
+def _publish(parent: str, settings: FederationSettings, model: bytes, yes: bool) -> None:
+    if settings.guarantee is not None:
+        click.echo(f"each client's data: {privacy_statement(settings)}")
+    elif settings.study is not None:
+        click.echo(NO_PRIVACY)
+    if sentence := starting.noise_of(settings, model):
+        click.echo(sentence)
+    click.echo(starting.describe_absences(settings))
+    if not starting.learned_without_noise(settings) and (facts := list_public_facts(settings)):
+        click.echo("\n  ".join(["Every party will see the following, and ε does not cover it:", *facts]))
+        if is_interactive() and not yes:
+            click.confirm("Publish this?", abort=True)
+    store = open_store(parent)
+    require_create_only(store, keys.public(settings.name), secrets.token_hex(6))
+    for key in starting.start(store, settings, model):
+        click.echo(f"{store.url}/{key}")
 
 
 def _model(settings: FederationSettings, task: Path | None, init: Path | None) -> bytes:
     if task is not None:
         return starting.first_model(task, settings, init)
     if init is None:
-        raise click.UsageError(
-            "pass --task for its initial weights, --init for given weights, or both to check the weights against the "
-            "task"
-        )
+        raise click.UsageError(_NO_MODEL)
     model = starting.given_model(init, settings)
     click.echo(
         f"{init} was not checked against a task: to check that clients can train it, pass their task with --task"
     )
     return model
+
+
+def _study_model(
+    store: Store, settings: FederationSettings, base: FederationSettings | None, task: Path | None, init: Path | None
+) -> bytes:
+    """Return a study's initial model. That of an earlier study is reused where nothing that shapes it has changed."""
+    assert settings.study is not None, "the plan has the section"
+    is_custom = settings.study.task_sha256 is not None
+    if is_custom and task in BUILT_IN.values():
+        raise click.UsageError("--task: these settings name a custom task; start from a federation.toml without it")
+    if task is None and init is None:
+        is_same_model = base is not None and (base.table, base.train.seed) == (settings.table, settings.train.seed)
+        if base is not None and is_same_model and not settings.uses_sums:
+            return starting.initial_model_from(store, base.name, settings)
+        if is_custom:
+            raise click.UsageError("--task is missing: the study's task module computes its initial weights")
+        task = BUILT_IN["table"]
+    return _model(settings, task, init)
+
+
+def _read_study(store: Store, members: Members, study: str) -> tuple[FederationSettings, Members]:
+    """Return an earlier study's settings, and the member list that it used."""
+    name = study if keys.consortium_of(study) else keys.study_name(members.consortium, study)
+    if name not in (studies := list_studies(store, members.consortium)):
+        raise SettingsError("--from", [f"{name} is not a study in {store.url}; it has {', '.join(studies) or 'none'}"])
+    settings = read_settings(store, name)
+    digest = settings.study.members_sha256 if settings.study else None
+    return settings, read_members(store, members.consortium, digest) or members
+
+
+def _describe_changes(base: FederationSettings, settings: FederationSettings) -> Iterator[str]:
+    before, after = (by_path(json.loads(each.to_bytes())) for each in (base, settings))
+    yield f"Changes from {base.name}:"
+    yield from (f"  {client} is added" for client in settings.roster if client not in base.roster)
+    yield from (f"  {client} is left out" for client in base.roster if client not in settings.roster)
+    hidden = ("name", "study.members_sha256", *(f"client.{each}." for each in {*base.roster} ^ {*settings.roster}))
+    for path in sorted(before.keys() | after.keys()):
+        if before.get(path) != after.get(path) and not path.startswith(hidden):
+            old, new = (json.dumps(each.get(path), ensure_ascii=False) for each in (before, after))
+            yield f"  {path}: {old} → {new}"
+
+
+def _refuse_weaker(base: FederationSettings, settings: FederationSettings, is_allowed: bool) -> None:
+    if weakenings := list_weakenings(base, settings):
+        text = visible("\n  ".join([f"{settings.name} has weaker protection than {base.name}:", *weakenings]))
+        if not is_allowed:
+            raise click.ClickException(f"{text}\nNothing was published. To propose it anyway, add --allow-weaker.")
+        click.echo(f"warning: {text}", err=True)
+
+
+def _next_steps(settings: FederationSettings, members: Members) -> Iterator[str]:
+    yield f"\nProposed {settings.name} to {', '.join(settings.roster)}."
+    yield f"Secure aggregation is {'on' if settings.secure_aggregation else 'off'}."
+    yield f"Member list fingerprint: {members.fingerprint}"
+    if settings.study is not None and settings.study.task_sha256 is not None:
+        yield f"Send the task module (SHA-256 {settings.study.task_sha256}) to the members, who install it themselves."
+    if settings.table is not None and settings.table.model == "statistics":
+        yield f"When it has finished, `fedbucket statistics --parent URL --study {settings.name}` prints the result."
+    yield f"Each member decides with: fedbucket approve client.toml {settings.name.partition('.')[2]}"

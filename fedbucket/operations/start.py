@@ -18,7 +18,7 @@ from fedbucket.exchange.consortium import list_member_lists
 from fedbucket.exchange.errors import DifferentContent, InvalidTensorFile, SettingsError, TaskError
 from fedbucket.exchange.public import BASE, read_settings
 from fedbucket.exchange.settings import FederationSettings, differences
-from fedbucket.exchange.stores import Store
+from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.model_file import model_file
@@ -184,6 +184,25 @@ def noise_of(settings: FederationSettings, model: bytes) -> str | None:
             mechanism.refuse_impossible_release(weights)
     refuse_unreachable_tolerance(settings, weights)
     return noise_in_words(settings, layout.count_floating(weights))
+
+
+def describe_absences(settings: FederationSettings) -> str:
+    """Return how many clients a round can do without, and what happens beyond that."""
+    quorum, asked = settings.round.quorum, settings.asked
+    absent = f"{asked - quorum} of {asked} clients may be absent from a round (quorum {quorum})"
+    if settings.study is None:
+        return f"{absent}; otherwise the round is void."
+    approvals = "Every client" if settings.secure_aggregation else "A quorum"
+    return (
+        f"{absent}; otherwise the round waits, for up to {settings.study.wait / 86400:.3g} days. {approvals} must "
+        "approve before anyone is charged."
+    )
+
+
+def initial_model_from(store: Store, earlier: str, settings: FederationSettings) -> bytes:
+    """Return the initial weights of an earlier study as global model 0 of this one."""
+    model = store.read(str(keys.InitialModel(earlier)), limit=ANY_SIZE)
+    return layout.dump(layout.load(model), {**layout.layout_of(model).metadata, "federation": settings.name})
 
 
 def learned_without_noise(settings: FederationSettings) -> str | None:

@@ -39,11 +39,12 @@ def read_federation(path: Path, changes: Mapping[str, Any] | None = None) -> Fed
     content = read_toml(path)
     source = f"{path} with {', '.join(f'{name}={value}' for name, value in changes.items())}"
     for name, value in changes.items():
-        _change(content, name, value, source)
+        apply_change(content, name, value, source)
     return validate(FederationSettings, content, source)
 
 
-def _change(content: dict[str, Any], name: str, value: Any, source: str) -> None:
+def apply_change(content: dict[str, Any], name: str, value: Any, source: str) -> None:
+    """Set the setting with the path `name` in the content of a settings file; raises SettingsError."""
     *tables, last = name.split(".")
     for table in tables:
         content = content.setdefault(table, {})

@@ -1,0 +1,50 @@
+"""How the protection of a study compares with that of the study from which it is derived."""
+
+from collections.abc import Iterator
+
+from fedbucket.exchange.masking.numbers import noises
+from fedbucket.exchange.promise import epsilon_if_masks_fail
+from fedbucket.exchange.settings import FederationSettings, Guarantee
+
+_UNITS = ("example", "person", "client")  # each protects all that the one before it does
+_ROUNDING = 1e-6  # relative: the ε if masks fail comes from a numerical inversion
+
+
+def list_weakenings(earlier: FederationSettings, derived: FederationSettings) -> list[str]:
+    """Return one line for each way in which `derived` protects a client's data less than `earlier`."""
+    lines = list(_weaker_masks(earlier, derived))
+    if earlier.guarantee is not None:
+        lines += _weaker_guarantee(earlier.guarantee, derived.guarantee)
+    if derived.metrics.share == "open" and earlier.metrics.share != "open":
+        lines.append("metrics are shared without noise")
+    persons = [each.table.person if each.table else None for each in (earlier, derived)]
+    if earlier.protects_persons and derived.protects_persons and persons[0] != persons[1]:
+        lines.append(f"a person is identified by {persons[1]!r} instead of {persons[0]!r}")
+    return lines
+
+
+def _weaker_guarantee(before: Guarantee, after: Guarantee | None) -> Iterator[str]:
+    if after is None:
+        yield "differential privacy is off"
+        return
+    is_narrower = _UNITS.index(after.unit) < _UNITS.index(before.unit)
+    is_weaker_adjacency = (before.adjacency, after.adjacency) == ("replace-one", "add-or-remove")
+    # Replace-one does not hide whether a unit is present, so neither adjacency implies the other at the same ε.
+    is_other_adjacency = is_weaker_adjacency or (before.adjacency != after.adjacency and after.unit != "client")
+    if after.epsilon > before.epsilon or after.delta > before.delta or is_narrower or is_other_adjacency:
+        yield f"ε = {after.epsilon:g} ({after.in_words}) instead of ε = {before.epsilon:g} ({before.in_words})"
+
+
+def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
+    before, after = earlier.secure_aggregation, derived.secure_aggregation
+    if before is not None and after is None:
+        yield "secure aggregation is off, so the parent sees each client's own update"
+    if before is not None and after is not None:
+        if after.colluding < before.colluding:
+            yield f"secure aggregation tolerates {after.colluding} colluding clients instead of {before.colluding}"
+        if derived.guarantee is None and noises(derived) < noises(earlier):
+            yield f"a readable sum may hold {noises(derived)} honest clients instead of {noises(earlier)}"
+    if earlier.guarantee is not None and derived.guarantee is not None:
+        old = epsilon_if_masks_fail(earlier) or earlier.guarantee.epsilon
+        if (new := epsilon_if_masks_fail(derived)) is not None and new > old * (1 + _ROUNDING):
+            yield f"if secure aggregation fails, ε = {new:.3g} instead of {old:.3g} ({derived.guarantee.in_words})"

@@ -1,0 +1,199 @@
+"""The settings of a consortium's study: from a draft federation.toml or an earlier study, and the member list."""
+
+import json
+from collections.abc import Collection, Iterator, Mapping
+from copy import deepcopy
+from dataclasses import dataclass, field
+from typing import Any
+
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import Members
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.masking.numbers import noises
+from fedbucket.exchange.settings import FederationSettings, check_identifier, validate
+from fedbucket.exchange.settings.reading import apply_change
+
+_ABSENT_SHARE = 0.2  # of a masked roster may be absent by default: more would mean much more noise in the sum
+_DERIVED = {"name": "--name", "study.members_sha256": "`fedbucket admit`", "study.task_sha256": "--task"}
+_TRAINING_ONLY = ("train", "strategy", "stop", "metrics")
+
+
+@dataclass(frozen=True)
+class StudyRequest:
+    """What the parent asks for, besides the draft or the earlier study.
+
+    Attributes:
+        name: the study's, without its consortium; None takes the draft's.
+        changes: settings by path, such as {"privacy.epsilon": 2, "client.lyon.examples": 900}.
+        without, including: members to leave out, and members to bring back that the earlier study left out.
+        masked: whether to use secure aggregation; None uses it where possible, or as the earlier study did.
+        task_sha256: of a custom task; None keeps that of the draft or the earlier study.
+    """
+
+    name: str | None = None
+    purpose: str | None = None
+    changes: Mapping[str, Any] = field(default_factory=dict)
+    without: Collection[str] = ()
+    including: Collection[str] = ()
+    masked: bool | None = None
+    task_sha256: str | None = None
+
+
+@dataclass(frozen=True)
+class StudyPlan:
+    """A study's settings, and notes on what was chosen for the parent."""
+
+    settings: FederationSettings
+    notes: tuple[str, ...] = ()
+
+
+def plan_first_study(draft: Mapping[str, Any], source: str, members: Members, request: StudyRequest) -> StudyPlan:
+    """Return the study of a federation.toml's content, whose roster gives way to the members; raises SettingsError."""
+    listed = draft.get("client")
+    given = {each.get("id"): each for each in listed if isinstance(each, dict)} if isinstance(listed, list) else {}
+    roster = {
+        client: entry | {"validation_examples": given.get(client, {}).get("validation_examples")}
+        for client, entry in _roster(members, request).items()
+    }
+    content = _requested(draft, source, members, roster, request)
+    is_chosen = "secure_aggregation" in content  # then its quorum is a choice too
+    wanted, asked = content["round"].get("quorum"), _asked(content)
+    if "round.quorum" in request.changes or not isinstance(wanted, int | None):
+        masked_quorums = open_quorums = [wanted]
+    else:
+        open_quorums = [min(wanted or asked, asked)]
+        least = open_quorums[0] if is_chosen else max(open_quorums[0], asked - max(1, int(_ABSENT_SHARE * asked)))
+        masked_quorums = list(range(least, asked + 1))
+    is_required = request.masked or (is_chosen and request.masked is None)
+    return _choose(content, source, masked_quorums if request.masked is not False else [], open_quorums, is_required)
+
+
+def plan_next_study(
+    earlier: FederationSettings, earlier_members: Members, members: Members, request: StudyRequest
+) -> StudyPlan:
+    """Return a study like an earlier one, with the members admitted since and their grown tables.
+
+    Members that the earlier study left out stay out. Check the result with `list_weakenings`.
+    """
+    source = f"the study derived from {earlier.name}"
+    left_out = earlier_members.signing_keys.keys() - {*earlier.roster, *request.including}
+    roster = {client: entry for client, entry in _roster(members, request).items() if client not in left_out}
+    for client, entry in roster.items():
+        if (before := earlier.entry(client)) is not None:
+            entry["examples"] = max(entry["examples"] or 0, before.examples)
+            entry["validation_examples"] = before.validation_examples
+    content = _requested(json.loads(earlier.to_bytes()), source, members, roster, request)
+    asked, was_masked = _asked(content), earlier.secure_aggregation is not None
+    if "round.quorum" in request.changes:
+        masked_quorums = open_quorums = [content["round"]["quorum"]]
+    else:
+        open_quorums = [min(earlier.round.quorum, asked)]
+        masked_quorums = _closest_quorums(content, source, earlier) if was_masked else [*range(1, asked + 1)][-2:]
+    is_asked_for = any(name.startswith("secure_aggregation") for name in request.changes)
+    is_required = request.masked or (is_asked_for and request.masked is None)
+    is_tried = is_required or (was_masked and request.masked is None)
+    return _choose(content, source, masked_quorums if is_tried else [], open_quorums, is_required)
+
+
+def _roster(members: Members, request: StudyRequest) -> dict[str, dict[str, Any]]:
+    if strangers := sorted({*request.without, *request.including} - members.signing_keys.keys()):
+        known = ", ".join(members.signing_keys) or "none"
+        raise SettingsError(members.consortium, [f"{', '.join(strangers)}: not a member; the members are {known}"])
+    return {
+        member.id: {"id": member.id, "examples": member.examples, "inbox": member.inbox}
+        for member in members.members
+        if member.id not in request.without
+    }
+
+
+def _requested(
+    base: Mapping[str, Any], source: str, members: Members, roster: dict[str, dict[str, Any]], request: StudyRequest
+) -> dict[str, Any]:
+    """Return the content of the study's settings, before its quorum and secure aggregation are chosen."""
+    if not roster:
+        raise SettingsError(members.consortium, ["no member is left for this study: add some with `fedbucket admit`"])
+    content = deepcopy(dict(base)) | {"client": deepcopy(roster)}
+    if request.changes.get("table.model") == "statistics":
+        content = {name: value for name, value in content.items() if name not in _TRAINING_ONLY} | {"rounds": 1}
+    if problems := list(_refuse_changes(request.changes, roster)):
+        raise SettingsError("--set", problems)
+    name = request.name or str(base.get("name", ""))
+    check_identifier(name := name.removeprefix(f"{members.consortium}."))
+    own = {"study.members_sha256": members.sha256, "study.purpose": request.purpose}
+    own |= {"study.task_sha256": request.task_sha256, "name": keys.study_name(members.consortium, name)}
+    for path, value in {**request.changes, **{path: value for path, value in own.items() if value}}.items():
+        apply_change(content, path, value, source)
+    if not isinstance(content.setdefault("round", {}), dict):
+        raise SettingsError(source, ["round: expected a section with quorum and deadline"])
+    if not content["study"].get("purpose"):
+        raise SettingsError("--purpose", ["is missing: say why the study is run, for the people who approve it"])
+    if "round.sample" not in request.changes and isinstance(sample := content["round"].get("sample"), int):
+        content["round"]["sample"] = min(sample, len(roster))
+    return content | {"client": list(content["client"].values())}
+
+
+def _refuse_changes(changes: Mapping[str, Any], roster: Collection[str]) -> Iterator[str]:
+    for path in changes:
+        section, *rest = path.split(".")
+        if path in _DERIVED:
+            yield f"{path}: cannot be set: it follows from {_DERIVED[path]}"
+        elif path == "study":
+            yield "study: expected one of its settings, such as study.wait"
+        elif section == "client" and (len(rest) != 2 or rest[0] not in roster or not rest[1].endswith("examples")):
+            yield f"{path}: expected client.ID.examples or client.ID.validation_examples, of {', '.join(roster)}"
+
+
+def _asked(content: Mapping[str, Any]) -> int:
+    sample = content["round"].get("sample")
+    return sample if isinstance(sample, int) and 0 < sample < len(content["client"]) else len(content["client"])
+
+
+def _with_quorum(content: Mapping[str, Any], source: str, quorum: Any, *, masked: bool) -> FederationSettings:
+    secure = content.get("secure_aggregation", {}) if masked else None
+    changed = {"round": content["round"] | {"quorum": quorum}, "secure_aggregation": secure}
+    return validate(FederationSettings, {**content, **changed}, source)
+
+
+def _closest_quorums(content: Mapping[str, Any], source: str, earlier: FederationSettings) -> list[int]:
+    """Return the quorum for a masked roster that keeps the protection of the earlier study best.
+
+    With h honest clients in any readable sum, each adds 1/h of the noise. So under differential privacy a larger h
+    raises the ε that remains if the masks fail, and without it a smaller h hides an update among fewer others.
+    """
+    asked, ranks = _asked(content), {}
+    if (len(content["client"]), asked) == (len(earlier.client), earlier.asked):
+        return list(range(earlier.round.quorum, asked + 1))
+    for quorum in range(asked // 2 + 1, asked + 1):
+        try:
+            settings = _with_quorum(content, source, quorum, masked=True)
+        except SettingsError:
+            continue
+        gain = noises(settings) - noises(earlier)
+        ranks[quorum] = (gain > 0 if settings.guarantee else gain < 0, abs(gain), quorum)
+    return [min(ranks, key=ranks.__getitem__, default=asked)]
+
+
+def _choose(
+    content: Mapping[str, Any], source: str, masked_quorums: list[Any], open_quorums: list[Any], is_required: bool
+) -> StudyPlan:
+    """Return the study with the first quorum that allows secure aggregation, or else without it."""
+    refusal = None
+    for quorum in masked_quorums:
+        try:
+            return _noting_quorum(content, _with_quorum(content, source, quorum, masked=True))
+        except SettingsError as error:
+            refusal = error
+    if refusal is not None and is_required:
+        raise refusal
+    plan = _noting_quorum(content, _with_quorum(content, source, open_quorums[0], masked=False))
+    if refusal is None:
+        return plan
+    reason = "it needs at least 3 clients" if len(plan.settings.client) < 3 else "; ".join(refusal.problems)
+    return StudyPlan(plan.settings, (*plan.notes, f"secure aggregation is not possible: {reason}"))
+
+
+def _noting_quorum(content: Mapping[str, Any], settings: FederationSettings) -> StudyPlan:
+    if (wanted := content["round"].get("quorum")) in (None, settings.round.quorum):
+        return StudyPlan(settings)
+    reason = f"{len(settings.client)} clients" + (" with secure aggregation" if settings.secure_aggregation else "")
+    return StudyPlan(settings, (f"round.quorum is {settings.round.quorum} instead of {wanted}, to suit {reason}",))
