@@ -14,27 +14,44 @@ from fedbucket.wording import count
 
 
 @click.command(name="statistics")
-@click.argument("federation", type=FILE)
+@click.argument("federation", type=FILE, required=False)
 @click.option(
     "--epsilon", type=float, default=1.0, show_default=True, help="ε of these counts, in the federation's unit."
 )
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Run folder  [default: runs/NAME]")
 @click.option("--json", "as_json", is_flag=True, help="Print only JSON on standard output.")
-def command(federation: Path, epsilon: float, out: Path | None, as_json: bool) -> None:
+@click.option("--parent", metavar="URL", help="Instead of FEDERATION: the bucket of a finished statistics study.")
+@click.option("--study", metavar="NAME", help="With --parent: the study, if the bucket holds several.")
+def command(
+    federation: Path | None,
+    epsilon: float,
+    out: Path | None,
+    as_json: bool,
+    parent: str | None = None,
+    study: str | None = None,
+) -> None:
     """Compute private histograms, ranges and categories.
 
     FEDERATION is a federation.toml with a [table]. Its clients run on this machine, and the counts are charged to their
     privacy ledgers. Ranges and levels listed as `learned` are replaced in FEDERATION by differentially private ones.
-    Agreed values are kept.
+    Agreed values are kept. With --parent, prints what a study of `start --statistics` has released, and charges
+    nothing.
     """
+    if (federation is None) == (parent is None) or (study and not parent):
+        raise click.UsageError("expected either FEDERATION, or --parent URL with an optional --study")
     with plain_errors("tables"):
-        from fedbucket.local.statistics import describe
+        from fedbucket.local.statistics import describe, describe_published
+        from fedbucket.runs.lookup import parent_bucket
 
-        found, page = describe(federation, epsilon, out, None if as_json else sys.stderr)
+        if federation is not None:
+            found, page = describe(federation, epsilon, out, None if as_json else sys.stderr)
+        else:
+            store, name = parent_bucket(str(parent), study)
+            found, page = describe_published(store, name, out or Path("runs") / name)
         click.echo(json.dumps(found, indent=2, ensure_ascii=False) if as_json else _in_words(found, federation, page))
 
 
-def _in_words(found: dict[str, Any], federation: Path, page: Path) -> str:
+def _in_words(found: dict[str, Any], federation: Path | None, page: Path) -> str:
     lines = [f"{name}: {_column(column)}" for name, column in found["columns"].items()]
     lines += ["", f"each count has noise of ± {found['error']:.0f} (one standard deviation, by theory)"]
     if any(column.get("quantiles") for column in found["columns"].values()):

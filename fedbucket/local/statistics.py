@@ -5,14 +5,16 @@ from typing import Any, NamedTuple, TextIO
 
 from fedbucket.aggregator.next_model import read_summary
 from fedbucket.exchange import keys
-from fedbucket.exchange.errors import RunStopped
+from fedbucket.exchange.documents import find
+from fedbucket.exchange.errors import RunStopped, SettingsError
 from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.public import newest_model
+from fedbucket.exchange.public import newest_model, read_settings
+from fedbucket.exchange.records import Finished
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table
 from fedbucket.exchange.statement import privacy_statement
 from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
-from fedbucket.learners.statistics.estimates import Counting, agreed, counting, histograms
+from fedbucket.learners.statistics.estimates import Counting, agreed, count_error, counting, histograms
 from fedbucket.learners.sum_learner import State
 from fedbucket.local.delivery import Queue
 from fedbucket.local.federation import LocalFederation
@@ -95,6 +97,23 @@ def describe(federation: Path, epsilon: float, out: Path | None, show: TextIO | 
     page.write_text(render(result), encoding="utf-8")
     if table != study.table:
         federation.write_text(replaced(federation.read_text(encoding="utf-8"), table), encoding="utf-8")
+    return result, page
+
+
+def describe_published(parent: Store, federation: str, out: Path) -> tuple[dict[str, Any], Path]:
+    """Return the result of a finished statistics study in a parent bucket, and the path of its page in `out`."""
+    settings = read_settings(parent, federation)
+    if settings.table is None or settings.table.model != "statistics" or settings.guarantee is None:
+        raise SettingsError(federation, ["expected a study that `fedbucket start --statistics` proposed, with an ε"])
+    finished = find(parent, str(keys.Finished(federation)), Finished)
+    if finished is None or finished.round < settings.total_rounds:
+        state = "ended before it counted" if finished else "has not finished"
+        raise RunStopped(f"{federation} {state}: see `fedbucket status`")
+    study = Counting(settings, settings.table, settings.guarantee, count_error(settings))
+    counted = read_counts(parent, settings)
+    result = {"federation": federation, "scratch_ledgers": []} | _result(study, counted, settings.table)
+    out.mkdir(parents=True, exist_ok=True)
+    (page := out / "statistics.html").write_text(render(result), encoding="utf-8")
     return result, page
 
 

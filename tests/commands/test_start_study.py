@@ -1,5 +1,7 @@
 """`fedbucket start` for a consortium: the first study, and those derived from it."""
 
+import json
+
 import pytest
 
 from fedbucket.exchange import keys
@@ -121,11 +123,25 @@ def test_weaker_protection_needs_a_flag(parties, options, expected):
     assert "cardio.next" in list_studies(parties.store, "cardio")
 
 
-def test_statistics_alone_are_a_study(parties):
-    parties.parent(FIRST)
-    parties.parent(f"{NEXT} --statistics --set privacy.epsilon=1")
-    settings = study(parties, "next")
-    assert (settings.table.model, settings.total_rounds, noises(settings)) == ("statistics", 1, 2)
+@pytest.mark.lengthy
+def test_statistics_alone_are_a_study_whose_counts_the_parent_reads(parties, monkeypatch, caplog):
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
+    caplog.set_level("WARNING", "fedbucket")
+    parties.parent(f"{FIRST} --statistics")
+    assert (study(parties).total_rounds, noises(study(parties))) == (1, 2)
+    assert "has not finished" in parties.parent("statistics", 1)
+    for client in study(parties).roster:
+        parties.run(client, f"approve client.toml readmission --yes --fingerprint {parties.members.fingerprint}")
+    for _ in range(2):  # upload, then unmask
+        parties.run("parent", f"parent run {parties.url} --once")
+        for client in study(parties).roster:
+            parties.run(client, "client run client.toml --once")
+    parties.run("parent", f"parent run {parties.url} --once")
+    result = json.loads(parties.parent("statistics --study cardio.readmission --json"))
+    counts = result["columns"]["readmitted"]["counts"]
+    assert counts["yes"] / (counts["yes"] + counts["no"]) == pytest.approx(18 / 31, abs=0.1)
+    assert 300 < counts["yes"] + counts["no"] < 480
+    assert (parties.root / "parent/runs/cardio.readmission/statistics.html").exists()
 
 
 @pytest.mark.lengthy

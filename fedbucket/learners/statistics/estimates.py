@@ -100,9 +100,13 @@ def counting(settings: FederationSettings, epsilon: float) -> Counting:
     # Other counts are another federation, and take another name: clients hold each name to its settings.
     own = sha256(json.dumps(content, sort_keys=True).encode())[:8]
     found = validate(FederationSettings, content | {"name": f"{settings.name[:_LONGEST]}-counts-{own}"}, settings.name)
-    study = study_of(found)
-    error = math.sqrt(len(table.columns)) * study.noise_at(StatisticsLearner(study).plan[-1].share)
-    return Counting(found, table, found.guarantee or guarantee, error)
+    return Counting(found, table, found.guarantee or guarantee, count_error(found))
+
+
+def count_error(settings: FederationSettings) -> float:
+    """Return the sd of the noise in each count of a statistics study, if all clients answer."""
+    study = study_of(settings)
+    return math.sqrt(len(study.table.columns)) * study.noise_at(StatisticsLearner(study).plan[-1].share)
 
 
 def histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
