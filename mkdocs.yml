@@ -60,6 +60,7 @@ nav:
           - docs/how-to/flower.md
           - docs/how-to/troubleshoot.md
       - Deploy:
+          - docs/how-to/consortium.md
           - docs/how-to/try-in-a-cloud.md
           - docs/how-to/deploy.md
           - docs/how-to/own-hardware.md

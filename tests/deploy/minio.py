@@ -43,10 +43,15 @@ class Minio:
 
     def add_party(self, role: str, name: str, bucket: str, federation: str) -> dict[str, str]:
         """Create a user with the shipped policy of its role; return its variables."""
-        user, secret = f"{bucket}-{name}", secrets.token_hex(16)
+        user = f"{bucket}-{name}"
         text = (POLICIES / f"{role}-policy.json").read_text()
         policy = self.folder / f"{user}.json"
         policy.write_text(text.replace("BUCKET", bucket).replace("FEDERATION", federation).replace("CLIENT", name))
+        return self.add_user(user, policy)
+
+    def add_user(self, user: str, policy: Path) -> dict[str, str]:
+        """Create a user with the policy in a file; return its variables."""
+        secret = secrets.token_hex(16)
         self.mc("admin", "user", "add", "store", user, secret)
         self.mc("admin", "policy", "create", "store", user, str(policy))
         self.mc("admin", "policy", "attach", "store", user, "--user", user)

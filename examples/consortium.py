@@ -1,0 +1,200 @@
+"""`python -m examples.consortium`: the commands of docs/how-to/consortium.md, with one folder per party.
+
+Three hospitals join and finish a study with differential privacy and secure aggregation. A fourth joins for a second
+study, which continues while one is offline and is then stopped. The data are synthetic.
+"""
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import click
+import numpy as np
+
+from fedbucket.exchange import keys
+
+HOSPITALS, NEWCOMER = ("basel", "genoa", "lyon"), "porto"
+FIRST, SECOND = "cardio.readmission", "cardio.stricter"
+_ROWS = 600
+_PATIENCE = 600  # seconds for one step, on a busy machine
+
+Grant = Callable[[str, Path], Mapping[str, str]]
+"""Given a party and its S3 policy file, creates its access key and returns the environment variables for it."""
+
+
+class Parties:
+    """Runs each party's commands in its own folder, and counts them by phase.
+
+    Attributes:
+        environments: each party's own variables.
+        edited: the settings files that changed other than through a command.
+    """
+
+    def __init__(self, root: Path, administrator: Mapping[str, str]) -> None:
+        self.root = root
+        self.phase = ""
+        self.commands: dict[str, Counter[str]] = {}
+        self.environments: dict[str, Mapping[str, str]] = {"parent": administrator}
+        self.edited: set[Path] = set()
+        self._services: dict[str, subprocess.Popen[bytes]] = {}
+        self._settings: dict[Path, bytes] = {}
+
+    def run(self, party: str, line: str) -> str:
+        """Run a command to its end, and return its output."""
+        command, environment = self._prepare(party, line)
+        done = subprocess.run(
+            command, cwd=self.root / party, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True
+        )
+        if done.returncode:
+            raise click.ClickException(f"exit status {done.returncode}:\n{done.stdout}{done.stderr}")
+        self._settings = self._read_settings()
+        return done.stdout
+
+    def serve(self, party: str, line: str) -> None:
+        """Start a command that keeps running, with its output in the party's service.log."""
+        command, environment = self._prepare(party, line)
+        with (self.root / party / "service.log").open("ab") as log:
+            self._services[party] = subprocess.Popen(
+                command, cwd=self.root / party, env=environment, stdout=log, stderr=log
+            )
+
+    def shut_down(self, *parties: str) -> None:
+        """End the running commands of these parties, or of all."""
+        for party in parties or list(self._services):
+            service = self._services.pop(party)
+            service.terminate()
+            service.wait()
+
+    def send(self, sender: str, name: str, recipient: str) -> None:
+        """Copy a file to another party, as an email would."""
+        shutil.copy(self.root / sender / name, self.root / recipient / name)
+
+    def state(self, hospital: str, key: object) -> Path:
+        """Return the path of an object in a hospital's private state."""
+        return self.root / hospital / "private" / hospital / "state" / str(key)
+
+    def wait_for(self, *paths: Path) -> None:
+        """Wait until these files exist."""
+        deadline = time.monotonic() + _PATIENCE
+        while missing := [path for path in paths if not path.exists()]:
+            if time.monotonic() > deadline or any(each.poll() is not None for each in self._services.values()):
+                raise click.ClickException(f"{missing[0]} did not appear: see service.log in {self.root}/*/")
+            time.sleep(0.1)
+
+    def _prepare(self, party: str, line: str) -> tuple[list[str], dict[str, str]]:
+        click.echo(f"{party:>7}$ fedbucket {line}")
+        self.commands.setdefault(self.phase, Counter())[line.split()[0]] += 1
+        self.edited |= {path for path, text in self._read_settings().items() if self._settings.get(path) != text}
+        own = {"XDG_STATE_HOME": str(self.root / party / ".state"), **self.environments.get(party, {})}
+        return [sys.executable, "-m", "fedbucket", *shlex.split(line)], os.environ | own
+
+    def _read_settings(self) -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in self.root.glob("**/*.toml")}
+
+
+def write_admissions(path: Path, seed: int) -> None:
+    """Write synthetic admissions, in which age and length of stay raise the risk of readmission."""
+    generator = np.random.default_rng(seed)
+    ages, days = generator.integers(30, 95, _ROWS), generator.integers(1, 21, _ROWS)
+    readmitted = generator.logistic(size=_ROWS) < (ages - 62) / 10 + (days - 10) / 4
+    rows = (
+        f"{age},{stay},{'yes' if again else 'no'}\n" for age, stay, again in zip(ages, days, readmitted, strict=True)
+    )
+    path.parent.mkdir(parents=True)
+    path.write_text("age,days,readmitted\n" + "".join(rows), encoding="utf-8")
+
+
+def admit(parties: Parties, bucket: str, hospitals: tuple[str, ...], grant: Grant | None) -> str:
+    """Let hospitals join, admit them and start their clients; return the member list's fingerprint."""
+    for hospital in hospitals:
+        parties.send("parent", "cardio.invitation.json", hospital)
+        parties.run(hospital, f"join cardio.invitation.json --id {hospital} --data admissions.csv --budget 10")
+        parties.send(hospital, f"{hospital}.card.json", "parent")
+    admitted = parties.run("parent", f"admit {' '.join(f'{each}.card.json' for each in hospitals)} --parent {bucket}")
+    for hospital in hospitals:
+        if grant is not None:
+            parties.environments[hospital] = grant(hospital, parties.root / f"parent/policies/client-{hospital}.json")
+        parties.serve(hospital, "client run client.toml --every 1")
+    return str(re.findall(r"fingerprint: (\S+)", admitted)[0])
+
+
+def run_first_study(parties: Parties, bucket: str, grant: Grant | None) -> None:
+    """Form the consortium, and run a study to its end."""
+    parties.phase = "first study"
+    parties.run("parent", "new readmission --from pilot.csv")
+    parties.run("parent", f"invite readmission/federation.toml --parent {bucket} --name cardio")
+    fingerprint = admit(parties, bucket, HOSPITALS, grant)
+    if grant is not None:
+        parties.environments["parent"] = grant("parent", parties.root / "parent/policies/parent.json")
+    parties.serve("parent", f"parent run {bucket} --every 1")
+    purpose = "--purpose 'Predict readmission'"
+    parties.run("parent", f"start readmission/federation.toml --parent {bucket} {purpose} --set rounds=2")
+    for hospital in HOSPITALS:
+        parties.run(hospital, f"approve client.toml readmission --yes --fingerprint {fingerprint}")
+    parties.wait_for(*(parties.state(hospital, keys.Closed(FIRST)) for hospital in HOSPITALS))
+
+
+def run_second_study(parties: Parties, bucket: str, grant: Grant | None) -> None:
+    """Admit a fourth hospital, derive a study, continue it through an absence, and stop it."""
+    parties.phase = "a fourth hospital joins"
+    fingerprint = admit(parties, bucket, (NEWCOMER,), grant)
+    parties.phase = "second study"
+    changes = "--set privacy.epsilon=2 --set rounds=30 --set round.deadline=2s"
+    parties.run("parent", f"start --from readmission --name stricter {changes} --parent {bucket}")
+    for hospital in (*HOSPITALS, NEWCOMER):
+        parties.run(hospital, f"approve client.toml stricter --yes --fingerprint {fingerprint}")
+    parties.wait_for(parties.state("lyon", keys.Release(SECOND, 0)))
+    parties.phase = "absence, stop and predict"
+    click.echo("   lyon goes offline")
+    parties.shut_down("lyon")
+    missed = next(round_ for round_ in range(30) if not parties.state("lyon", keys.Release(SECOND, round_)).exists())
+    parties.wait_for(parties.state("basel", keys.Release(SECOND, missed + 1)))
+    click.echo(f"   round {missed} closed without lyon")
+    parties.serve("lyon", "client run client.toml --every 1")
+    parties.run("parent", f"stop {bucket} --federation {SECOND} --yes")
+    parties.wait_for(*(parties.state(hospital, keys.Closed(SECOND)) for hospital in (*HOSPITALS, NEWCOMER)))
+
+
+def perform(root: Path, bucket: str, administrator: Mapping[str, str], grant: Grant | None = None) -> Parties:
+    """Run both studies and `predict`, and return the counts.
+
+    Args:
+        bucket: the URL of the parent bucket.
+        administrator: the variables with which the parent reaches it until it has its own policy.
+    """
+    write_admissions(root / "parent/pilot.csv", 0)
+    for seed, hospital in enumerate((*HOSPITALS, NEWCOMER), start=1):
+        write_admissions(root / hospital / "admissions.csv", seed)
+    parties = Parties(root, administrator)
+    try:
+        run_first_study(parties, shlex.quote(bucket), grant)
+        run_second_study(parties, shlex.quote(bucket), grant)
+    finally:
+        parties.shut_down()
+    parties.run("lyon", f"predict models/{FIRST}/model.safetensors admissions.csv --out risks.csv")
+    return parties
+
+
+@click.command()
+@click.option("--out", type=click.Path(file_okay=False, path_type=Path), default=Path("runs/consortium"))
+def main(out: Path) -> None:
+    """Form a consortium on a folder bucket, run two studies, and count the commands."""
+    if out.exists():
+        raise click.ClickException(f"{out} exists already: remove it, or name another folder with --out")
+    parties = perform(out.resolve(), (out.resolve() / "bucket").as_uri(), {})
+    click.echo()
+    for phase, commands in parties.commands.items():
+        listed = ", ".join(f"{number} {name}" for name, number in commands.items())
+        click.echo(f"{phase}: {commands.total()} commands ({listed})")
+    click.echo(f"hand-edited files: {len(parties.edited)}\npredictions: {out / 'lyon/risks.csv'}")
+
+
+if __name__ == "__main__":
+    main()

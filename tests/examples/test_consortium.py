@@ -1,0 +1,43 @@
+"""The consortium example on MinIO, where each party has only the policy that `fedbucket admit` wrote for it."""
+
+import csv
+import shutil
+
+import boto3
+import pytest
+from botocore.exceptions import ClientError
+
+from examples import consortium
+from fedbucket.exchange import keys
+from fedbucket.exchange.records import Finished
+from tests.deploy.minio import running_minio
+
+
+def connect(variables):
+    session = boto3.Session(variables["AWS_ACCESS_KEY_ID"], variables["AWS_SECRET_ACCESS_KEY"], region_name="us-east-1")
+    return session.client("s3", endpoint_url=variables["AWS_ENDPOINT_URL"])
+
+
+@pytest.mark.lengthy
+@pytest.mark.skipif(not (shutil.which("minio") and shutil.which("mc")), reason="MinIO is not installed: `make tools`")
+def test_two_studies_run_with_the_generated_policies(tmp_path):
+    (tmp_path / "minio").mkdir()
+    with running_minio(tmp_path / "minio") as minio:
+        minio.mc("mb", "--with-versioning", "store/shared")
+        parties = consortium.perform(tmp_path / "parties", "s3://shared", minio.environment(), minio.add_user)
+        lyon = connect(parties.environments["lyon"])
+        first, second = (
+            Finished.from_bytes(lyon.get_object(Bucket="shared", Key=str(keys.Finished(name)))["Body"].read(), name)
+            for name in (consortium.FIRST, consortium.SECOND)
+        )
+        with pytest.raises(ClientError, match="AccessDenied"):
+            lyon.get_object(Bucket="shared", Key=str(keys.Decision(consortium.FIRST, "basel")))
+    assert (first.round, second.reason) == (8, "stopped")
+    assert parties.commands["first study"].total() == 14
+    assert parties.commands["second study"] == {"start": 1, "approve": 4}
+    assert parties.edited == set()
+    with (tmp_path / "parties/lyon/risks.csv").open(encoding="utf-8-sig") as risks:
+        predicted = [row["prediction"] for row in csv.DictReader(risks)]
+    with (tmp_path / "parties/lyon/admissions.csv").open() as admissions:
+        observed = [row["readmitted"] for row in csv.DictReader(admissions)]
+    assert sum(one == other for one, other in zip(predicted, observed, strict=True)) > 0.65 * len(observed)
