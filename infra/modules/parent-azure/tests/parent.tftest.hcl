@@ -131,7 +131,7 @@ run "the_first_card_names_the_audience_that_clients_in_google_cloud_will_trust" 
 run "new_blobs_of_the_parent_container_wake_the_functions" {
   command = plan
   assert {
-    condition     = module.functions.watched == { account_id = "/subscriptions/00000000-0000-4000-8000-000000000000/resourceGroups/g/providers/Microsoft.Storage/storageAccounts/own", begins_with = "/blobServices/default/containers/parent/blobs/", ends_with = "", contains = tolist(["/public/models/", "/updates/", "/receipts/"]) }
+    condition     = module.functions.watched == { account_id = "/subscriptions/00000000-0000-4000-8000-000000000000/resourceGroups/g/providers/Microsoft.Storage/storageAccounts/own", begins_with = "/blobServices/default/containers/parent/blobs/", ends_with = "", contains = tolist(["/models/", "/updates/", "/receipts/"]) }
     error_message = "Expected models, updates and receipts."
   }
   assert {
