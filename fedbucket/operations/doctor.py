@@ -13,7 +13,7 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import AccessDenied, NotFound, SettingsError, StoreError
 from fedbucket.exchange.probing import Answer, Finding, Waker, Witness, answer_key
 from fedbucket.exchange.settings import ClientSettings, ParentSettings, read_toml, validate
-from fedbucket.exchange.stores import Store, exists
+from fedbucket.exchange.stores import Store, exists, open_store
 from fedbucket.exchange.stores.cloud import CloudStore
 from fedbucket.exchange.stores.urls import scheme_of
 
@@ -94,7 +94,15 @@ def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[st
     if here:
         return list(own.examine(secrets.token_hex(6)))
     _check_deployed(own.home)
-    return list(examine(Visit(own.home, list_wakes(), own.package, wait), announce))
+    findings = list(examine(Visit(own.home, list_wakes(), own.package, wait), announce))
+    if content.get("masking_keys", "").startswith("gs:"):  # its settings are visible to administrators, not functions
+        from fedbucket.client.witness import check_final_deletion
+
+        checked = {finding.check for finding in findings}
+        findings += [
+            each for each in check_final_deletion(open_store(content["masking_keys"])) if each.check not in checked
+        ]
+    return findings
 
 
 def _open_parent(content: dict[str, Any], path: Path) -> tuple[Witness, Callable[[], Wakes]]:
@@ -120,7 +128,8 @@ def _open_client(content: dict[str, Any], path: Path) -> tuple[Witness, Callable
     settings = validate(ClientSettings, here_only, str(path), path.read_text(encoding="utf-8"))
     folder = path.resolve().parent
     client = deployed(settings, folder, path.parent, str(path), is_function=False, environment=os.environ)
-    folders = [keys.tickets(agreement.federation) for agreement in settings.agreement[:1]]
+    names = [*(each.federation for each in settings.agreement), *(each.name for each in settings.consortium)]
+    folders = [keys.tickets(name) for name in names[:1]]
     wakes = [(client.inbox, prefix) for prefix in folders if client.inbox is not None]
     return witness(client, time.time, {}, folder), lambda: wakes
 
