@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from fedbucket.commands.cloud_options import PLACEMENT, TERRAFORM, CloudOptions, with_cloud_options
 from fedbucket.commands.terminal import FILE, is_interactive, plain_errors
 from fedbucket.exchange import strict_json
 from fedbucket.exchange.errors import SettingsError
@@ -16,44 +17,75 @@ from fedbucket.exchange.stores import open_store
 from fedbucket.models.files import replacing
 from fedbucket.operations.disclosure import list_public_facts
 from fedbucket.operations.membership import create_consortium, draft_consortium
+from fedbucket.operations.packaging import package
 from fedbucket.operations.start import learned_without_noise
+from fedbucket.operations.terraform_root import FOLDER, Root
+from fedbucket.operations.terraform_variables import merge_variables
 
 
 @click.command(name="invite")
 @click.argument("federation", type=FILE, required=False)
-@click.option("--parent", required=True, metavar="URL", help="The parent bucket.")
+@click.option("--parent", metavar="URL", help="The parent bucket, unless --cloud creates it.")
 @click.option("--name", required=True, metavar="CONSORTIUM", help="The consortium's name.")
 @click.option("--endpoint", metavar="URL", help="The S3 endpoint that members use  [default: $AWS_ENDPOINT_URL]")
 @click.option("--cloud-card", type=FILE, help="The parent's Terraform card, for members with cloud functions.")
 @click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="[default: CONSORTIUM.invitation.json]")
 @click.option("--yes", is_flag=True, help="Include a table's schema without asking.")
+@with_cloud_options(*PLACEMENT, *TERRAFORM)
 def command(
     federation: Path | None,
-    parent: str,
+    parent: str | None,
     name: str,
     endpoint: str | None,
     cloud_card: Path | None,
     out: Path | None,
     yes: bool,
+    deployment: CloudOptions,
 ) -> None:
     """Create a consortium and write its invitation.
 
     FEDERATION is a draft federation.toml. Its schema and privacy section go into the invitation, so that members can
     check their data. The invitation holds no secrets, and one file serves all members. Running the command again keeps
-    the consortium and its members.
+    the consortium and its members. With --cloud, first writes a Terraform root for the parent's bucket and functions.
     """
     with plain_errors():
         draft = _read_draft(federation, yes) if federation else {}
+        cloud = _read_cloud_card(cloud_card)
+        if parent is None:
+            finishing = ["fedbucket", "invite", *([str(federation)] if federation else []), "--name", name]
+            if (cloud := _deploy(Root(Path(FOLDER)), name, deployment, shlex.join(finishing))) is None:
+                return
+            parent = str(cloud["bucket"])
+        elif deployment != CloudOptions():
+            raise click.UsageError("Terraform creates the parent bucket: give either --parent or the cloud options")
         store = open_store(parent)
         members = draft_consortium(store, name, os.urandom)
         content = {"consortium": name, "id": members.id, "parent": parent, **draft, **_s3_location(parent, endpoint)}
-        invitation = validate(Invitation, content | {"cloud": _read_cloud_card(cloud_card)}, "invitation")
+        invitation = validate(Invitation, content | {"cloud": cloud}, "invitation")
         out = out or Path(f"{name}.invitation.json")
         with replacing(out) as file:
             file.write_bytes(invitation.with_checksum().to_bytes())
             create_consortium(store, members)
         click.echo(f"{out}\n\nSend this file to every member. Each one runs:")
-        click.echo(f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE --budget EPSILON")
+        functions = " --cloud gcp|azure --project ID --region NAME --apply" if cloud else ""
+        click.echo(f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE --budget EPSILON{functions}")
+
+
+def _deploy(root: Root, name: str, deployment: CloudOptions, finishing: str) -> dict[str, Any] | None:
+    """Write the parent's Terraform root, and return its card; None until it is applied."""
+    if (record := deployment.choose_record(root, "parent", name)) is None:
+        raise click.UsageError("give the parent bucket with --parent, or create one with --cloud")
+    if not deployment.finish:
+        root.write(record, merge_variables(record, root.read_variables(), deployment.placement, name, os.urandom))
+        package(record.cloud, root.folder / "dist", [])
+    if not deployment.apply_root(root, finishing):
+        return None
+    card, settings = root.read_outputs("card", "settings")
+    root.write_record(record.model_copy(update={"bucket": card["bucket"]}))
+    with replacing(root.folder / "parent.toml") as file:  # for `fedbucket doctor`
+        file.write_bytes(settings.encode())
+    click.echo(f"The parent bucket is {card['bucket']}.")
+    return dict(card)
 
 
 def _read_draft(path: Path, yes: bool) -> dict[str, Any]:

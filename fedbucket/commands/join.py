@@ -4,11 +4,14 @@ import os
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import click
 
 from fedbucket.client.private_state import open_state
-from fedbucket.commands.terminal import FILE, plain_errors
+from fedbucket.commands import cloud_member
+from fedbucket.commands.cloud_options import PLACEMENT, TERRAFORM, CloudOptions, with_cloud_options
+from fedbucket.commands.terminal import FILE, TASK, plain_errors
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.invitations import Card, Invitation, read_invitation
 from fedbucket.exchange.stores import Store
@@ -17,9 +20,11 @@ from fedbucket.models.files import replacing
 from fedbucket.operations import joining
 from fedbucket.operations.joining import Draft
 from fedbucket.operations.ledger_index import LedgerIndex
+from fedbucket.operations.terraform_root import FOLDER, Record, Root
 from fedbucket.scaffold.trial import declared_examples
 
 _PATH = click.Path(dir_okay=False, path_type=Path)
+_FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
 _POSITIVE = click.FloatRange(min=0, min_open=True)
 
 
@@ -42,6 +47,14 @@ _POSITIVE = click.FloatRange(min=0, min_open=True)
 @click.option("--dataset", metavar="NAME", help="The ledger's name in private state  [default: data]")
 @click.option("--new-ledger", is_flag=True, help="Confirm that no earlier ledger covers the persons in these data.")
 @click.option("--out", type=_PATH, help="The card  [default: ID.card.json beside the settings]")
+@with_cloud_options(
+    *PLACEMENT,
+    click.option("--approver", "approvers", multiple=True, metavar="WHO", help="Cloud: who else approves. Repeatable."),
+    click.option("--task", "tasks", type=TASK, multiple=True, help="Cloud: add a task module, or `table`. Repeatable."),
+    click.option("--requirements", type=FILE, help="Cloud: a requirements file for the tasks' other imports."),
+    click.option("--libraries", type=_FOLDER, help="Azure: libraries to package  [default: installed with pip]"),
+    *TERRAFORM,
+)
 def command(
     invite: Path,
     client_id: str | None,
@@ -57,26 +70,74 @@ def command(
     dataset: str | None,
     new_ledger: bool,
     out: Path | None,
+    deployment: CloudOptions,
 ) -> None:
     """Join a consortium and write your card.
 
     INVITE is the parent's invitation. Checks your data against its draft schema, and creates client.toml, private
     state, the privacy ledger and a signing key. Nothing is sent, and no study is approved. An existing client.toml
     keeps its ledger, budget and agreements. Run the command again for a new card after your table has grown.
+
+    With --cloud, writes a Terraform root for functions and buckets. Later runs update it: for the parent's reply, which
+    is given as INVITE, a new --task, or a new version of fedbucket.
     """
     with plain_errors("secure"):
         invitation = read_invitation(invite)
-        draft = joining.add_budget(joining.draft_client(client, client_id, data), invitation, budget, delta, unit)
-        draft = draft.with_values({"dataset": dataset} if dataset else {})
         stores = {"state": state, "approvals": approvals, "masking_keys": masking_keys}
-        joining.add_membership(joining.add_stores(draft, stores), invitation)  # fail before the data are read
-        draft, examples = check_data(draft, invitation, examples)
-        draft = joining.add_membership(joining.add_stores(draft, stores), invitation)
-        private = create_private_state(draft, new_ledger)
-        draft.write()
-        card = joining.sign_card(draft.settings, private, invitation, examples, os.urandom)
-        out = write_card(card, out or client.with_name(f"{card.member.id}.card.json"))
-        click.echo(visible("\n".join(_next_steps(draft, invitation, card, out))))
+        root = Root(client.parent / FOLDER)
+
+        def draft_from(path: Path) -> Draft:
+            draft = joining.add_budget(joining.draft_client(path, client_id, data), invitation, budget, delta, unit)
+            return draft.with_values({"dataset": dataset} if dataset else {})
+
+        if (record := deployment.choose_record(root, "client", invitation.consortium)) is None:
+            draft = draft_from(client)
+            joining.add_membership(joining.add_stores(draft, stores), invitation)  # fail before the data are read
+            draft, examples = check_data(draft, invitation, examples)
+            draft = joining.add_membership(joining.add_stores(draft, stores), invitation)
+            card, out = _finish(draft, invitation, examples, new_ledger, out)
+            click.echo(visible("\n".join(_next_steps(draft, invitation, card, out))))
+            return
+        if any(stores.values()):
+            raise click.UsageError("Terraform creates the buckets: leave out --state, --approvals and --masking-keys")
+        cloud_member.refuse_other_client(root, client)
+        if client.exists():
+            draft_from(client)  # refuses another id or budget
+        if not deployment.finish:
+            draft = joining.add_membership(draft_from(root.folder / "client.toml"), invitation, relayed=True)
+            record = _prepare_root(root, record, draft, invitation, examples, deployment)
+        if deployment.apply_root(root, shlex.join(["fedbucket", "join", str(invite), "--client", str(client)])):
+            draft, cloud = cloud_member.read_deployment(root, record, client)
+            draft = joining.add_membership(draft, invitation)  # refuses another invitation
+            card, out = _finish(draft, invitation, examples or record.examples, new_ledger, out, cloud)
+            steps = cloud_member.list_next_steps(root, record, card, out, shlex.quote(str(client)))
+            click.echo(visible("\n".join(steps)))
+
+
+def _prepare_root(
+    root: Root, record: Record, draft: Draft, invitation: Invitation, examples: int | None, deployment: CloudOptions
+) -> Record:
+    """Check the options and the data, and write the Terraform root."""
+    cloud_member.plan_root(root, record, draft, invitation, deployment)  # fail before the data are read
+    draft, examples = check_data(draft, invitation, examples or (None if invitation.table else record.examples))
+    record = record.model_copy(update={"examples": examples})
+    cloud_member.write_root(root, record, draft, invitation, deployment)
+    return record
+
+
+def _finish(
+    draft: Draft,
+    invitation: Invitation,
+    examples: int | None,
+    new_ledger: bool,
+    out: Path | None,
+    cloud: dict[str, Any] | None = None,
+) -> tuple[Card, Path]:
+    """Create private state and the signing key, and write the settings and the card."""
+    private = create_private_state(draft, new_ledger)
+    draft.write()
+    card = joining.sign_card(draft.settings, private, invitation, examples, os.urandom, cloud)
+    return card, write_card(card, out or draft.path.with_name(f"{card.member.id}.card.json"))
 
 
 def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tuple[Draft, int]:

@@ -123,7 +123,7 @@ def add_stores(draft: Draft, given: Mapping[str, str | None]) -> Draft:
     return draft
 
 
-def add_membership(draft: Draft, invitation: Invitation) -> Draft:
+def add_membership(draft: Draft, invitation: Invitation, *, relayed: bool = False) -> Draft:
     """Return the draft with a `[[consortium]]` section; raises SettingsError if it has another one of that name."""
     name = invitation.consortium
     if (joined := draft.settings.membership_of(name)) is not None:
@@ -134,7 +134,8 @@ def add_membership(draft: Draft, invitation: Invitation) -> Draft:
             )
             raise SettingsError(str(draft.path), [problem])
         return draft
-    section = tomlkit.dumps({"consortium": [{"name": name, "id": invitation.id, "parent": invitation.parent}]})
+    membership = {"name": name, "id": invitation.id, "parent": invitation.parent}
+    section = tomlkit.dumps({"consortium": [membership | {"relayed": True} if relayed else membership]})
     joining = Draft(draft.path, f"{draft.text.rstrip()}\n\n{section}")
     try:
         tomlkit.parse(joining.text)

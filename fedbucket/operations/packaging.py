@@ -54,6 +54,11 @@ def package(
     return list(zips)
 
 
+def client_requirements(cloud: str, *, tables: bool) -> Path:
+    """Return the requirements file of a client's functions, with or without PyTorch."""
+    return _folder(f"{cloud}_function.client") / (_TABLE_REQUIREMENTS if tables else _REQUIREMENTS)
+
+
 def unpacked(path: Path) -> tuple[int, bool]:
     """Return how many bytes a package has when it is unpacked, and whether it brings libraries along."""
     with ZipFile(path) as zip_:

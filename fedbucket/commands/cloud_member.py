@@ -1,0 +1,74 @@
+"""The steps of `fedbucket join` for a member with cloud functions: before Terraform is applied, and after."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fedbucket.commands.cloud_options import CloudOptions
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.invitations import Card, Invitation
+from fedbucket.exchange.visible import visible
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.operations.joining import Draft
+from fedbucket.operations.member_package import add_tasks, build_package
+from fedbucket.operations.terraform_cards import check_parent_card, describe_identity
+from fedbucket.operations.terraform_root import Record, Root
+from fedbucket.operations.terraform_variables import data_variables, merge_variables
+
+_HEADING = "# The functions' settings, as deployed. To change them, edit {source} and rerun `fedbucket join --apply`.\n"
+
+
+def plan_root(
+    root: Root, record: Record, draft: Draft, invitation: Invitation, options: CloudOptions
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the root's variables and the parent's Terraform card; raises SettingsError. Nothing is written."""
+    settings = draft.settings
+    if options.libraries and record.cloud != "azure":
+        raise click.UsageError("--libraries applies only to Azure: Google Cloud installs them itself")
+    card = check_parent_card(invitation, settings.id, root.read_card(record.consortium))
+    variables = merge_variables(record, root.read_variables(), options.placement, settings.id, os.urandom)
+    return variables | data_variables(record, settings.data), card
+
+
+def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation, options: CloudOptions) -> None:
+    """Write the root with the functions' settings, the parent's card and the package."""
+    variables, card = plan_root(root, record, draft, invitation, options)
+    needs_torch = invitation.table is not None and not invitation.table.uses_sums
+    add_tasks(root.folder, [*options.tasks, *([BUILT_IN["table"]] if needs_torch else [])], options.requirements)
+    root.write(record, variables)
+    root.write_card(record.consortium, card)
+    draft.write()
+    build_package(root.folder, record.cloud, options.libraries, click.echo)
+    click.echo(visible(f"The parent's {describe_identity(card)} may create and read tickets in your inbox."))
+
+
+def read_deployment(root: Root, record: Record, client: Path) -> tuple[Draft, dict[str, Any]]:
+    """Return the deployed settings as a draft of the file `client`, and the member's Terraform card."""
+    settings, cards = root.read_outputs("settings", "cards")
+    source = root.folder / "client.toml"
+    if record.consortium not in cards or source.read_bytes().decode("utf-8-sig") not in settings:
+        raise root.not_applied()
+    return Draft(client, _HEADING.format(source=source) + settings), cards[record.consortium]
+
+
+def refuse_other_client(root: Root, client: Path) -> None:
+    """Raise SettingsError if `client` holds settings that no root has deployed: they may name another ledger."""
+    if client.exists() and root.read_record("client") is None:
+        problem = (
+            "exists, and --cloud would create new private state without its privacy ledger. For data that were never "
+            "used, join in an empty folder. Otherwise add the consortium to your own Terraform configuration"
+        )
+        raise SettingsError(str(client), [problem])
+
+
+def list_next_steps(root: Root, record: Record, card: Card, out: Path, client: str) -> Iterator[str]:
+    """Yield what a member does after its deployment."""
+    parent = root.read_card(record.consortium) or {}
+    if parent.get("access") is None:
+        yield f"\nSend {out} to the parent. Every member will see your id and {card.member.examples} declared examples."
+        if parent.get(record.cloud) is None:
+            yield "The parent is in the other cloud, and will send a reply. Then run `fedbucket join REPLY --apply`."
+    yield f"Decide on each study with `fedbucket approve {client}`."

@@ -1,0 +1,245 @@
+"""`invite`, `join` and `admit` with --cloud: on emulated buckets, with a stand-in for Terraform's apply."""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from zipfile import ZipFile
+
+import pytest
+
+import emulation
+from emulation.stores.buckets import make_bucket
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.studies.tasks import list_task_files
+from fedbucket.exchange.consortium import read_members
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.invitations import read_card, read_invitation
+from fedbucket.exchange.settings import read_client
+from fedbucket.exchange.stores import open_store
+from fedbucket.operations.member_package import AZURE_PIP_OPTIONS
+from fedbucket.operations.terraform_cards import check_client_card
+from fedbucket.operations.terraform_root import Root
+from tests.infra import terraform_stand_in
+from tests.infra.terraform import INFRA, blocks, text_of
+from tests.support.parties import Parties, write_table
+
+pytestmark = [
+    pytest.mark.lengthy,
+    pytest.mark.skipif(emulation.find_azurite() is None, reason="Azurite is not installed: make azurite"),
+]
+
+TERRAFORM = shutil.which("terraform")
+GCP = "--cloud gcp --project some-project --region europe-west1"
+AZURE = "--cloud azure --subscription 00000000-0000-4000-8000-000000000000 --region swedencentral"
+BUCKETS = {"lyon": "gs://lyon", "genoa": f"az://{emulation.ACCOUNT}/genoa"}
+
+
+def join(parties, client, options, status=0, folder=None):
+    data = f"--id {client} --data {BUCKETS[client]}-data/rows.csv --budget 10"
+    return parties.run(folder or client, f"join {parties.invitation} {data} {options}", status)
+
+
+def variables(parties, party):
+    return Root(parties.root / party / "cloud").read_variables()
+
+
+@pytest.fixture(scope="module")
+def parties(tmp_path_factory):
+    """The parent and lyon in Google Cloud, genoa in Azure; lyon applies by hand, the others with the flag."""
+    folder = tmp_path_factory.mktemp("clouds")
+    (folder / "libraries").mkdir()
+    (folder / "libraries" / "numpy.py").touch()
+    program = folder / "terraform"
+    program.write_text(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-IS", terraform_stand_in.__file__])} "$@"\n')
+    program.chmod(0o755)
+    with emulation.gcs() as google, emulation.azure() as azure, pytest.MonkeyPatch.context() as patch:
+        own = {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "STAND_IN_ACCOUNT": emulation.ACCOUNT}
+        for name, value in {**google, **azure, **own}.items():
+            patch.setenv(name, value)
+        make_bucket("gs://parent")
+        for client, bucket in BUCKETS.items():
+            for purpose in ("data", "state", "inbox", "approvals", "masking-keys"):
+                make_bucket(f"{bucket}-{purpose}")
+            write_table(folder / "rows.csv", client)
+            open_store(f"{bucket}-data").create("rows.csv", (folder / "rows.csv").read_bytes())
+        parties = Parties(folder / "parties")
+        parties.run("parent", f"invite federation.toml --name cardio {GCP} --auto-approve")
+        printed = join(parties, "lyon", f"{GCP} --approver group:dpo@lyon.example --examples 140")
+        finishing = re.search(r"fedbucket (join \S+ --client \S+ --finish)", printed)[1]
+        assert "is not applied yet" in parties.run("lyon", finishing, 1)
+        assert not list(open_store("gs://lyon-state").list(""))
+        Root(parties.root / "lyon/cloud").apply(auto_approve=True)
+        parties.run("lyon", finishing)
+        libraries = f"--libraries {folder / 'libraries'}"
+        assert "will send a reply" in join(parties, "genoa", f"{AZURE} {libraries} --auto-approve")
+        parties.run("parent", f"admit {parties.card('lyon')} {parties.card('genoa')} --auto-approve")
+        parties.run("genoa", f"join ../parent/genoa.reply.json {libraries} --auto-approve")
+        parties.run("azure-parent", f"invite --name renal {AZURE}")
+        yield parties
+
+
+def test_both_members_have_a_ledger_and_are_admitted_with_their_inboxes(parties):
+    members = read_members(open_store("gs://parent"), "cardio").members
+    assert {each.id: each.inbox for each in members} == {client: f"{url}-inbox" for client, url in BUCKETS.items()}
+    assert members[1].examples == 140
+    for client in BUCKETS:
+        own = read_client(parties.root / client / "client.toml")
+        assert own.membership_of("cardio").relayed
+        assert Ledger(open_store(own.state), own.dataset).chain().genesis.unit == "example"
+        assert Root(parties.root / "parent/cloud").read_card(client) == check_client_card(
+            read_card(parties.card(client))
+        )
+
+
+def test_only_the_member_in_the_other_cloud_gets_a_reply_and_the_invitation_does_not_undo_it(parties):
+    assert [path.name for path in parties.root.glob("parent/*.reply.json")] == ["genoa.reply.json"]
+    before = variables(parties, "genoa")
+    parties.run("genoa", f"join {parties.invitation} --libraries ../../libraries")
+    assert Root(parties.root / "genoa/cloud").read_card("cardio")["access"]["provider"] == terraform_stand_in.PROVIDER
+    assert variables(parties, "genoa") == before
+    assert "is the reply to genoa" in parties.run("lyon", "join ../parent/genoa.reply.json", 1)
+
+
+@pytest.mark.parametrize("party", ["parent", "azure-parent", "lyon", "genoa"])
+def test_a_root_is_complete_and_sets_only_declared_variables(parties, party):
+    root, given = parties.root / party / "cloud", variables(parties, party)
+    declared = blocks(root, "variable")
+    assert {name for name, each in declared.items() if "default" not in each} <= given.keys() <= declared.keys()
+    assert (root / given["package"]).is_file()
+    for folder in (root, *root.glob("modules/*")):
+        for call in blocks(folder, "module").values():
+            assert (folder / text_of(call["source"]) / "main.tf").resolve().is_relative_to(root)
+            assert (folder / text_of(call["source"]) / "main.tf").is_file()
+
+
+def test_a_new_task_changes_the_package_and_no_permission_and_keeps_its_earlier_version(parties, tmp_path):
+    before, sources = variables(parties, "lyon"), [b"# version 1\n", b"# version 2\n"]
+    for source in sources:
+        (tmp_path / "main.py").write_bytes(source)
+        parties.run("lyon", f"join {parties.invitation} --task {tmp_path / 'main.py'} --examples 140 --auto-approve")
+    with ZipFile(parties.root / "lyon/cloud/dist/gcp-client.zip") as package:
+        package.extractall(tmp_path / "function")
+    assert list_task_files(tmp_path / "function").keys() >= set(map(sha256, sources))
+    assert "torch==" in (tmp_path / "function/requirements.txt").read_text()
+    assert variables(parties, "lyon") == before
+
+
+@pytest.mark.parametrize(
+    ("folder", "options", "status", "named"),
+    [
+        ("lyon", "--region us-east1", 1, "would replace its storage"),
+        ("lyon", "--cloud azure", 1, "serves one consortium"),
+        ("lyon", "--budget 20", 1, "budget.epsilon"),
+        ("lyon", "--approver allUsers", 1, "user:EMAIL"),
+        ("lyon", "--state elsewhere", 2, "Terraform creates the buckets"),
+        ("lyon", "--finish --alert a@b.example", 2, "changes no deployment"),
+        ("new", "--cloud gcp --region europe-west1", 1, "--project"),
+        ("new", f"{GCP} --data rows.csv", 1, "gs://BUCKET/NAME"),
+        ("new", "--finish", 2, "no Terraform root"),
+    ],
+)
+def test_a_wrong_option_changes_nothing(parties, folder, options, status, named):
+    before = parties.files()
+    assert named in join(parties, "lyon", options, status, folder)
+    assert parties.files() == before
+
+
+def test_a_cancelled_apply_fails_and_writes_no_card(parties):
+    assert "failed or was cancelled" in join(parties, "lyon", f"{GCP} --apply", 1, "cancelled")
+    assert not parties.card("lyon", "cancelled").exists()
+
+
+def test_settings_of_a_machine_are_not_replaced(parties):
+    parties.join("basel")
+    assert "without its privacy ledger" in parties.run("basel", f"join {parties.invitation} {GCP}", 1)
+
+
+def test_an_invitation_without_a_terraform_card_is_refused(parties, tmp_path):
+    plain = read_invitation(parties.invitation).model_copy(update={"cloud": None}).with_checksum()
+    (tmp_path / "plain.json").write_bytes(plain.to_bytes())
+    assert "no Terraform card" in parties.run("lyon", f"join {tmp_path / 'plain.json'}", 1)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"federations": ["other"]},
+        {"client": "genoa"},
+        {"inbox": {"bucket": "gs://elsewhere"}},
+        {"gcp": {"service_account": "allUsers", "unique_id": "1"}},
+        {"gcp": None},
+    ],
+)
+def test_a_members_terraform_card_cannot_widen_its_grant(parties, change):
+    card = read_card(parties.card("lyon"))
+    with pytest.raises(SettingsError, match="the card of lyon"):
+        check_client_card(card.model_copy(update={"cloud": card.cloud | change}))
+
+
+def test_removing_a_member_deletes_its_terraform_card(parties):
+    parties.run("parent", "admit --remove lyon")
+    assert Root(parties.root / "parent/cloud").read_card("lyon") is None
+    assert "is not applied yet" in parties.run("parent", "admit --finish", 1)
+    parties.run("parent", f"admit {parties.card('lyon')}")
+
+
+def test_the_doctor_checks_a_members_further_buckets_and_its_admission(parties):
+    findings = json.loads(parties.run("genoa", "doctor client.toml --here --json", 1))
+    verdicts = {each["check"]: each["sound"] for each in findings}
+    bucket = BUCKETS["genoa"]
+    assert verdicts["membership of cardio"] is True
+    assert (
+        verdicts[f"may delete from {bucket}-masking-keys/"]
+        is verdicts[f"final deletion in {bucket}-masking-keys"]
+        is True
+    )
+    assert verdicts[f"must not create in {bucket}-approvals/"] is False, "the emulator grants everything"
+
+
+def test_azure_gets_the_libraries_that_the_script_installs():
+    script = " ".join((INFRA.parent / "deploy/azure-libraries.sh").read_text().replace("\\\n", " ").split())
+    assert " ".join(AZURE_PIP_OPTIONS) in script
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(TERRAFORM is None, reason="needs terraform")
+@pytest.mark.parametrize("party", ["parent", "azure-parent", "lyon", "genoa"])
+def test_terraform_plans_a_generated_root_with_mock_providers(parties, party, tmp_path):
+    """Providers come from the registry, or from FEDBUCKET_TF_PLUGINS as in infra/check.py."""
+    root = Path(shutil.copytree(parties.root / party / "cloud", tmp_path / "cloud"))
+    record = json.loads((root / "fedbucket.json").read_text())
+    example = INFRA / f"examples/{record['side']}-{record['cloud']}/tests/example.tftest.hcl"
+    mocks = example.read_text().partition("\nvariables {")[0]
+    overrides, condition = PLANS[party]
+    check = f'assert {{\ncondition = {condition}\nerror_message = "Unexpected plan."\n}}'
+    run = f'run "plan" {{\ncommand = plan\n{overrides}\n{check}\n}}\n'
+    (root / "root.tftest.hcl").write_text(f"{mocks}\n{run}")
+    plugins = [f"-plugin-dir={each}" for each in os.environ.get("FEDBUCKET_TF_PLUGINS", "").split(os.pathsep) if each]
+    for step in (["init", "-backend=false", *plugins], ["test"]):
+        done = subprocess.run([TERRAFORM, *step, "-no-color"], cwd=root, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+    assert "1 passed, 0 failed" in done.stdout
+
+
+_ACCOUNT = "/subscriptions/0/resourceGroups/data/providers/Microsoft.Storage/storageAccounts/data"
+_IS_MEMBER = 'strcontains(output.settings, file("client.toml")) && strcontains(output.settings, "masking_keys = ")'
+PLANS = {  # by party: what the mocks lack, and what the plan must show
+    "parent": ("", 'keys(output.cards) == ["genoa", "lyon"] && output.cards.lyon.access == null'),
+    "azure-parent": ("", "length(azurerm_role_assignment.operators) == 1"),
+    "lyon": (
+        'override_data {\ntarget = data.google_storage_bucket.data[0]\nvalues = { location = "EUROPE-WEST1" }\n}',
+        _IS_MEMBER,
+    ),
+    "genoa": (
+        "override_data {\ntarget = data.azurerm_resources.named_data[0]\nvalues = { resources = [{ "
+        f'id = "{_ACCOUNT}", name = "data", type = "x", resource_group_name = "data", location = "swedencentral", '
+        "tags = {} }] }\n}",
+        f'{_IS_MEMBER} && strcontains(output.settings, "[[identity]]")',
+    ),
+}
