@@ -143,6 +143,8 @@ class FederationSettings(Message):
                 f"train.momentum: applies only to sgd, expected 0 with {self.train.optimizer}, got "
                 f"{self.train.momentum:g}"
             )
+        if self.train.warmup_rounds >= self.rounds:
+            yield f"train.warmup_rounds: expected fewer than the {self.rounds} rounds, got {self.train.warmup_rounds}"
         if self.stop.patience is not None and self.metrics.share == "none":
             yield (
                 'stop.patience: expected none, or metrics.share other than "none", because early stopping needs a '

@@ -180,6 +180,10 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
             return None
         plain = train.optimizer == "sgd" and not train.momentum and not train.proximal_mu
         if plain and train.batch_size is None and train.gradient_clip is None:
+            if train.weight_decay or train.has_schedule:
+                return (
+                    'train: weight_decay, schedule and warmup_rounds need privacy.mechanism = "dp-sgd" or unit "client"'
+                )
             return None
         return (
             'train: unit "example" of this mechanism takes full-batch steps of plain sgd: leave out batch_size, '

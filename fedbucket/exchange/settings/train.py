@@ -1,17 +1,20 @@
 """The `[train]` section: local training in one round."""
 
-from typing import Annotated, Literal
+from math import cos, pi
+from typing import Annotated, Literal, Self
 
 from pydantic import Field
 
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.settings.fields import Count, Positive
 
+OptimizerName = Literal["sgd", "adam", "adamw"]
+
 
 class TrainSettings(Document):
     """Local training in one round."""
 
-    optimizer: Literal["sgd", "adam"] = "sgd"
+    optimizer: OptimizerName = "sgd"
     learning_rate: Positive
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     local_epochs: Count = 1
@@ -23,3 +26,23 @@ class TrainSettings(Document):
     """FedProx: μ/2·‖w − global‖² is added to the loss (Li et al. 2020)."""
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
     """Fixes initial weights and batch order; never any privacy noise."""
+    weight_decay: Annotated[float, Field(ge=0)] = Field(0.0, exclude_if=lambda decay: decay == 0)
+    """An L2 penalty with "sgd" and "adam"; decoupled from the gradient with "adamw" (Loshchilov and Hutter, 2019)."""
+    schedule: Literal["constant", "linear", "cosine"] = Field("constant", exclude_if=lambda kind: kind == "constant")
+    """How the learning rate falls towards 0 over the rounds after the warm-up."""
+    warmup_rounds: Annotated[int, Field(ge=0)] = Field(0, exclude_if=lambda rounds: rounds == 0)
+    """The first rounds, over which the learning rate rises linearly."""
+
+    @property
+    def has_schedule(self) -> bool:
+        """Whether the learning rate differs between rounds."""
+        return self.schedule != "constant" or self.warmup_rounds > 0
+
+    def for_round(self, round_: int, rounds: int) -> Self:
+        """Return the settings with the learning rate of one of `rounds` rounds, counted from 0. It is never 0."""
+        if round_ < self.warmup_rounds:
+            factor = (round_ + 1) / (self.warmup_rounds + 1)
+        else:
+            done = (round_ - self.warmup_rounds) / max(1, rounds - self.warmup_rounds)
+            factor = {"constant": 1.0, "linear": 1 - done, "cosine": (1 + cos(pi * done)) / 2}[self.schedule]
+        return self.model_copy(update={"learning_rate": self.learning_rate * factor})

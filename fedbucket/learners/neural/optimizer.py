@@ -5,32 +5,40 @@ functions that do their work cost nothing, and give the same bytes.
 """
 
 from collections.abc import Iterable
-from typing import Literal
 
 import torch
 from torch import Tensor
 from torch.optim.adam import adam
 from torch.optim.sgd import sgd
 
+from fedbucket.exchange.settings.train import OptimizerName
+
 
 class LocalOptimizer:
-    """Plain SGD, with or without momentum, or Adam with PyTorch's defaults.
+    """Plain SGD, with or without momentum, or Adam or AdamW with PyTorch's defaults.
 
     Args:
         parameters: what is trained; one without a gradient is left alone.
-        kind: "sgd" or "adam".
+        kind: "sgd", "adam" or "adamw".
         learning_rate: η > 0.
         momentum: of "sgd", in [0, 1).
+        weight_decay: an L2 penalty in the gradient or, with "adamw", decoupled from it.
 
     Attributes:
         state: what it remembers, by the parameter's place and by name.
     """
 
     def __init__(
-        self, parameters: Iterable[Tensor], kind: Literal["sgd", "adam"], learning_rate: float, momentum: float = 0.0
+        self,
+        parameters: Iterable[Tensor],
+        kind: OptimizerName,
+        learning_rate: float,
+        momentum: float = 0.0,
+        weight_decay: float = 0.0,
     ) -> None:
         self._parameters = list(parameters)
         self._kind, self._learning_rate, self._momentum = kind, learning_rate, momentum
+        self._weight_decay = weight_decay
         self.state: dict[int, dict[str, Tensor]] = {}
 
     def remember(self, place: int, name: str, value: Tensor) -> None:
@@ -48,7 +56,7 @@ class LocalOptimizer:
         """Take one step along the gradients."""
         trained = {place: each for place, each in enumerate(self._parameters) if each.grad is not None}
         gradients = [each.grad for each in trained.values() if each.grad is not None]
-        (self._adam if self._kind == "adam" else self._sgd)(trained, gradients)
+        (self._sgd if self._kind == "sgd" else self._adam)(trained, gradients)
 
     def _sgd(self, trained: dict[int, Tensor], gradients: list[Tensor]) -> None:
         buffers = [self.state.get(place, {}).get("momentum_buffer") for place in trained]
@@ -56,7 +64,7 @@ class LocalOptimizer:
             list(trained.values()),
             gradients,
             buffers,
-            weight_decay=0.0,
+            weight_decay=self._weight_decay,
             momentum=self._momentum,
             lr=self._learning_rate,
             dampening=0.0,
@@ -87,7 +95,8 @@ class LocalOptimizer:
             beta1=0.9,
             beta2=0.999,
             lr=self._learning_rate,
-            weight_decay=0.0,
+            weight_decay=self._weight_decay,
+            decoupled_weight_decay=self._kind == "adamw",
             eps=1e-8,
             maximize=False,
         )
