@@ -28,11 +28,11 @@ from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.stores import ANY_SIZE
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.baseline import as_federated, train_to_convergence
+from fedbucket.learners.neural.evaluation import evaluate_checked, predictions
 from fedbucket.learners.neural.examples import training_data
 from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.scoring import score, score_constant
 from fedbucket.learners.neural.task import Task, first, load_task, task_of
-from fedbucket.learners.neural.training import predictions
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.learners.scores import Places, Scores
 from fedbucket.local.common_test_set import open_test_source, refuse_unfit_test
@@ -117,9 +117,8 @@ class TorchLearner(Learner):
             refuse_unfit_test(self._federation, self._run, self._settings.table)
         if (test := self._test()) is not None:
             task = self._task(self._settings.roster[0])
-            tried = predictions(task, self._tried_module, test, "cpu")
-            if not task.has_own_metrics:  # which need not be made for a model that has learned nothing
-                task.metrics(*tried)
+            # A task's own metrics need not be made for a model that has learned nothing.
+            (predictions if task.has_own_metrics else evaluate_checked)(task, self._tried_module, test, "cpu")
 
     def first_model(self, init: Path | None = None) -> bytes:
         """Return global model 0, with the weights in the file `init` if there is one."""
@@ -130,9 +129,8 @@ class TorchLearner(Learner):
         if (test := self._test()) is None:
             return {}
         task = self._task(self._settings.roster[0])
-        outputs, targets = predictions(task, self._global_model(round_), test, "cpu")
-        metrics = task.metrics(outputs, targets)
-        return metrics if outputs.isfinite().any() else dict.fromkeys(metrics, nan)  # it has diverged
+        metrics, is_finite = evaluate_checked(task, self._global_model(round_), test, "cpu")
+        return metrics if is_finite else dict.fromkeys(metrics, nan)  # it has diverged
 
     def baseline(self, clients: list[str], seconds: float) -> Places:
         """Return what one model reaches that is trained on the data of `clients` to convergence, or for `seconds`."""

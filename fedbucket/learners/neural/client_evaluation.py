@@ -17,10 +17,10 @@ from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.baseline import as_federated, train_to_convergence
+from fedbucket.learners.neural.evaluation import mean_loss
 from fedbucket.learners.neural.examples import training_data
 from fedbucket.learners.neural.scoring import score, score_constant
 from fedbucket.learners.neural.task import Task, first, load_task
-from fedbucket.learners.neural.training import predictions
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.learners.scores import Worth as Worth
 
@@ -79,4 +79,4 @@ def _trained_alone(task: Task, rows: Dataset[Any], train: TrainSettings, device:
     What converges over many rounds of many clients may take far longer on one client's rows.
     """
     found = [train_to_convergence(task, [rows], each, train.seed, device) for each in (train, _ADAM)]
-    return min(found, key=lambda module: task.loss(*predictions(task, module, rows, device)).item())
+    return min(found, key=lambda module: mean_loss(task, module, rows, device))

@@ -3,16 +3,18 @@
 An error of torch names matrices; whoever wrote the task needs to know which of its tensors is meant.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn import Module
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import Dataset
 
 from fedbucket.exchange.errors import TaskError
-from fedbucket.learners.neural.batches import in_memory
+from fedbucket.learners.neural.collation import load_batches, tensors_of_task
+from fedbucket.learners.neural.structures import call_model, to_device
 from fedbucket.learners.neural.task import Task
 
 _FEW, _MANY = 8, 1024  # examples that are tried
@@ -51,8 +53,11 @@ def misfit(task: Task, module: Module, dataset: Dataset[Any], device: str, faile
     """
     module.to(device).eval()
     with task.blamed("data()"):
-        inputs, targets = next(iter(DataLoader(dataset, _MANY if failed else _FEW)))
-    known = in_memory(dataset)
+        known = tensors_of_task(task, dataset)
+        tried = _MANY if failed and known is not None else _FEW  # lazy rows may be large
+        (inputs, targets, _), *_ = next(iter(load_batches(task, dataset, batch_size=tried)))
+    if not isinstance(inputs, Tensor) or not isinstance(targets, Tensor):
+        return _misfit_of_nested(task, module, to_device((inputs, targets), device))
     try:
         with torch.no_grad():
             output = module(inputs.to(device))
@@ -68,10 +73,23 @@ def misfit(task: Task, module: Module, dataset: Dataset[Any], device: str, faile
             f"{task.path}: data() gives targets, the second of each pair, in {targets.dtype}, and model() has weights "
             f"in {weights}: most losses need targets.float()"
         )
+    if isinstance(output, Mapping) and {"loss", "logits"} & output.keys():
+        return None
     if not isinstance(output, Tensor):
-        return f"{task.path}: model() gives a {type(output).__name__}, expected one tensor: return the part to train on"
+        remedy = "return the part to train on, or add a loss()"
+        return f"{task.path}: model() gives a {type(output).__name__}, expected one tensor: {remedy}"
     told = _unfit_targets(output, targets if known is None else known[1])
     return f"{task.path}: {told}" if told else None
+
+
+def _misfit_of_nested(task: Task, module: Module, batch: tuple[Any, Any]) -> str | None:
+    """Return how the model or the loss fails on a batch with several inputs or targets; None if neither does."""
+    try:
+        with torch.no_grad(), task.blamed("model(), called with a batch of data(),"):
+            task.loss(call_model(module, batch[0]), batch[1])
+    except TaskError as error:
+        return str(error)
+    return None
 
 
 def _extremes(inputs: Tensor) -> Tensor | None:

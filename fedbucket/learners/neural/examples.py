@@ -12,6 +12,7 @@ from torch.utils.data import Dataset
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import ClientEntry, FederationSettings
 from fedbucket.learners.neural.batches import in_memory
+from fedbucket.learners.neural.collation import tensors_of_task
 from fedbucket.learners.neural.data_checks import missing_rows, not_finite
 from fedbucket.learners.neural.row_independence import refuse_rows_that_lean_on_others
 from fedbucket.learners.neural.task import Task
@@ -48,7 +49,7 @@ def notes(
     Raises:
         UnsupportedModel: one row bears on others, where single rows are to be protected.
     """
-    tensors, guarantee = in_memory(dataset), settings.guarantee
+    tensors, guarantee = tensors_of_task(task, dataset), settings.guarantee
     found = [_declared(task, source, len(cast(Sized, dataset)), entry), not_finite(tensors) if tensors else None]
     if guarantee is not None and guarantee.unit == "example":
         found.append(refuse_rows_that_lean_on_others(task, source))

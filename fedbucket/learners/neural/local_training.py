@@ -32,6 +32,7 @@ from fedbucket.learners.neural.device import check_device, unshown
 from fedbucket.learners.neural.examples import notes, refuse_leaking_split, training_data
 from fedbucket.learners.neural.frozen_weights import base_of, digest_of, frozen, refuse_replaced_base
 from fedbucket.learners.neural.model_checks import (
+    drop_undefined_metrics,
     is_finite,
     refuse_non_finite_weights,
     refuse_rows_out_of_sight,
@@ -40,9 +41,11 @@ from fedbucket.learners.neural.model_checks import (
 )
 from fedbucket.learners.neural.per_example.non_raising import quietly
 from fedbucket.learners.neural.per_example.slots import enough_slots, random_slots
-from fedbucket.learners.neural.private_training import Examples, refuse_unfit_model, train_privately
+from fedbucket.learners.neural.per_example.supported_layers import start_training
+from fedbucket.learners.neural.preflight import check_own_training, check_rows, check_task
+from fedbucket.learners.neural.private_training import Examples, private_rows, refuse_unfit_model, train_privately
 from fedbucket.learners.neural.task import Load, Task, first, load_task, seed_torch
-from fedbucket.learners.neural.training import count_correct, derive_seed, evaluate, fit, seed_secretly, stacked
+from fedbucket.learners.neural.training import count_correct, derive_seed, evaluate, fit, seed_secretly
 from fedbucket.learners.neural.weights import arrays_of, fitted, floating, load_into, tied, views_of
 
 log = logging.getLogger(__name__)
@@ -125,6 +128,9 @@ class LocalTraining:
             for note in notes(task, source, everything, assignment.settings, declared):
                 log.warning("%s: %s", self._settings.id, note)
             self._told.add(assignment.settings.name)  # and not before: what is refused is refused at every try
+        if self._tells and assignment.is_first:
+            for note in check_task(task, everything, assignment.settings, self._settings.device):
+                log.warning("%s: %s", self._settings.id, note)
         dataset = first(everything, declared.examples)
         try:
             return self._learn(task, source, dataset, assignment)
@@ -149,8 +155,10 @@ class LocalTraining:
         module = task.model(0)
         shapes = {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}
         base = digest_of(still) if (still := frozen(module)) else None  # before rows go through it, and may change it
-        found = [] if task.trains_itself else self._look_at_rows(task, module, source, settings)
-        return Looked(found, shapes, base)
+        if task.trains_itself:
+            check_own_training(task, source, settings)
+            return Looked([], shapes, base)
+        return Looked(self._look_at_rows(task, module, source, settings), shapes, base)
 
     def _look_at_rows(self, task: Task, module: Module, source: str, settings: FederationSettings) -> list[str]:
         everything = self._everything(task, source)
@@ -158,7 +166,11 @@ class LocalTraining:
             raise TaskError(told)
         refuse_leaking_split(task, source, everything)
         refuse_undeclared_rows(task, len(cast(Sized, everything)), settings, self._settings.id)
-        return notes(task, source, everything, settings, settings.declared(self._settings.id))
+        found = notes(task, source, everything, settings, declared := settings.declared(self._settings.id))
+        if (mechanism := mechanism_of(settings, self._settings.id)) is not None:
+            refuse_unfit_model(task, module, mechanism)
+        found += check_task(task, everything, settings, self._settings.device)
+        return found + check_rows(task, first(everything, declared.examples), settings, self._settings)
 
     def _learn(self, task: Task, source: str, dataset: Dataset[Any] | None, assignment: Assignment) -> Learned:
         """Train on `dataset`; None where the task trains itself."""
@@ -172,7 +184,7 @@ class LocalTraining:
         if mechanism is not None:
             refuse_unfit_model(task, module, mechanism)
         if dataset is not None and mechanism is not None and mechanism.privacy.unit == "example":
-            difference = self._private(task, module, dataset, mechanism, saves)
+            difference = self._private(task, module, dataset, mechanism, saves, assignment.round)
             return Learned(difference, metrics, correct, tied(module), unshown(self._settings.device))
         # Noise on weights that training leaves alone would change them all the same, and hide nothing.
         trained = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
@@ -183,8 +195,9 @@ class LocalTraining:
                 seed_torch(derive_seed(settings.train.seed, self._settings.id, assignment.round))
                 task.train(module, source, assignment.round)
             else:
-                train, seed = settings.train, derive_seed(settings.train.seed, self._settings.id, assignment.round)
-                fit(task, module, dataset, train, seed, train.local_epochs, self._settings.device, saves)
+                train, device = settings.train.for_round(assignment.round, settings.rounds), self._settings.device
+                seed = derive_seed(train.seed, self._settings.id, assignment.round)
+                fit(task, module, dataset, train, seed, train.local_epochs, device, saves, mechanism is not None)
         state = module.state_dict()
         after = views_of({name: state[name] for name in moving})  # whatever the task's own train() has frozen since
         self._warn_of_divergence(state[name] for name in moving)
@@ -214,7 +227,7 @@ class LocalTraining:
             return {}, count_correct(task, module, held_out, self._settings.device, slots)
         metrics = evaluate(task, module, held_out, self._settings.device)
         refuse_unfit_metrics(task, metrics, settings.stop)
-        return metrics, None
+        return drop_undefined_metrics(metrics, self._settings.id), None
 
     def _warn_of_divergence(self, trained: Iterable[Tensor]) -> None:
         if not self._diverged and not all(map(is_finite, trained)):
@@ -226,7 +239,7 @@ class LocalTraining:
             )
 
     def _private(
-        self, task: Task, module: Module, dataset: Dataset[Any], mechanism: Mechanism, saves: Saves
+        self, task: Task, module: Module, dataset: Dataset[Any], mechanism: Mechanism, saves: Saves, round_: int
     ) -> Difference:
         """Return the difference of a training that is private to one example, or that the release makes so."""
         if self._settings.device == "mps":
@@ -238,14 +251,14 @@ class LocalTraining:
                 kind,
                 self._settings.device,
             )
-        module.to(self._settings.device).train()
+        start_training(module.to(self._settings.device), private=True)
         # What dropout drops and augmentation changes must not hang on a row's place: by a seed that others know, one
         # row less would change it for all rows after it. Drawn from a secret, it goes with the row.
         seed_secretly(self._uniforms)
         with task.blamed("training"):
-            inputs, targets = (tensor.to(self._settings.device) for tensor in stacked(task, dataset))
             micro_batch, draws = self._settings.micro_batch, (self._normals, self._uniforms)
-            return train_privately(mechanism, module, Examples(inputs, targets, task.loss, micro_batch, *draws, saves))
+            rows = private_rows(task, dataset, self._settings.device, micro_batch)
+            return train_privately(mechanism, module, Examples(*rows, task.loss, micro_batch, *draws, saves, round_))
 
     def _everything(self, task: Task, source: str) -> Dataset[Any]:
         """Return all training examples."""

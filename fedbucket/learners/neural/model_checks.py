@@ -1,6 +1,7 @@
 """What local training refuses, by name, before anything is charged: models, weights and metrics that do not fit."""
 
-from math import isfinite
+import logging
+from math import isfinite, isnan
 
 from torch import Tensor
 from torch.nn import Module
@@ -8,7 +9,10 @@ from torch.nn import Module
 from fedbucket.exchange.errors import InvalidTensorFile, TaskError, UnsupportedModel
 from fedbucket.exchange.records import LARGEST_METRIC, MAX_METRIC_NAME, MAX_METRICS, Metrics
 from fedbucket.exchange.settings import FederationSettings, StopSettings
+from fedbucket.exchange.visible import visible
 from fedbucket.learners.neural.task import Task
+
+log = logging.getLogger(__name__)
 
 
 def refuse_non_finite_weights(module: Module) -> None:
@@ -37,6 +41,13 @@ def refuse_undeclared_rows(task: Task, present: int, settings: FederationSetting
         )
 
 
+def drop_undefined_metrics(metrics: Metrics, client: str) -> Metrics:
+    """Return the metrics without those that are NaN, such as an AUC of rows with one class, and log which."""
+    if undefined := sorted(name for name, value in metrics.items() if isnan(value)):
+        log.warning("%s: not shared, as undefined on its validation rows: %s", client, visible(", ".join(undefined)))
+    return {name: value for name, value in metrics.items() if name not in undefined}
+
+
 def refuse_unfit_metrics(task: Task, metrics: Metrics, stop: StopSettings) -> None:
     """Raise TaskError, before anything is charged, for metrics for which the parent would reject the update.
 
@@ -48,9 +59,7 @@ def refuse_unfit_metrics(task: Task, metrics: Metrics, stop: StopSettings) -> No
             "stopping uses (stop.metric)"
         )
     unfit = {
-        name: value
-        for name, value in metrics.items()
-        if not abs(value) < LARGEST_METRIC or len(name) > MAX_METRIC_NAME  # nor is NaN below
+        name: value for name, value in metrics.items() if abs(value) >= LARGEST_METRIC or len(name) > MAX_METRIC_NAME
     }
     if unfit or len(metrics) > MAX_METRICS:
         raise TaskError(

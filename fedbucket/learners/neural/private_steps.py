@@ -11,7 +11,6 @@ With `proximal_mu` = μ, a step is X ← X − η(g + μ(X − X_global)) + nois
 
 from dataclasses import dataclass
 from functools import partial
-from typing import Literal
 
 import numpy as np
 import torch
@@ -22,9 +21,10 @@ from fedbucket.client.checkpoints import UNSAVED, Saves
 from fedbucket.client.privacy.lattice import padded_sensitivity, release
 from fedbucket.client.privacy.noise import Source
 from fedbucket.exchange.checks import count, inside_unit_interval, non_negative, one_of, positive, probability
+from fedbucket.exchange.settings.train import OptimizerName
 from fedbucket.learners.neural.optimizer import LocalOptimizer
-from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
+from fedbucket.learners.neural.per_example.lazy_rows import LazyRows, bind_rows
 from fedbucket.learners.neural.per_example.slots import Slots, enough_slots, random_slots
 from fedbucket.learners.neural.snapshots import resume, snapshot
 
@@ -44,6 +44,7 @@ class DpSgd:
         momentum: of "sgd", in [0, 1).
         proximal_mu: μ ≥ 0, the pull to the weights that training starts from.
         micro_batch: how many examples are held at a time (`example_level.ClippedGradients`).
+        weight_decay: as in `LocalOptimizer`: post-processing.
 
     Raises:
         ValueError: a number out of its range, or an unknown choice.
@@ -55,10 +56,11 @@ class DpSgd:
     steps: int
     learning_rate: float
     declared_examples: int
-    optimizer: Literal["sgd", "adam"] = "sgd"
+    optimizer: OptimizerName = "sgd"
     momentum: float = 0.0
     proximal_mu: float = 0.0
     micro_batch: int | None = None
+    weight_decay: float = 0.0
 
     def __post_init__(self) -> None:
         positive("clip_norm", self.clip_norm)
@@ -66,7 +68,8 @@ class DpSgd:
         probability("sampling_probability", self.sampling_probability)
         positive("learning_rate", self.learning_rate)
         non_negative("proximal_mu", self.proximal_mu)
-        one_of("optimizer", self.optimizer, ("sgd", "adam"))
+        one_of("optimizer", self.optimizer, ("sgd", "adam", "adamw"))
+        non_negative("weight_decay", self.weight_decay)
         if self.momentum != 0:
             inside_unit_interval("momentum", self.momentum)
             one_of("optimizer with momentum", self.optimizer, ("sgd",))
@@ -77,8 +80,8 @@ class DpSgd:
 def dp_sgd(
     model: nn.Module,
     loss: Loss,
-    inputs: Tensor,
-    targets: Tensor,
+    inputs: Tensor | LazyRows,
+    targets: Tensor | None,
     settings: DpSgd,
     *,
     normals: Source,
@@ -97,8 +100,8 @@ def dp_sgd(
     Args:
         model: any module that treats each example alone; it holds the global model's weights.
         loss: loss(output, target) of a batch.
-        inputs: shape (n', …), with n' at most the declared number.
-        targets: shape (n', …).
+        inputs: shape (n', …), with n' at most the declared number; or as many lazy rows.
+        targets: shape (n', …); None with lazy rows.
         settings: see `DpSgd`.
         normals: standard normals; `client.privacy.noise.system_normals` in production.
         uniforms: uniforms on [0, 1); `client.privacy.noise.system_uniforms` in production. The sample is secret, and so
@@ -113,16 +116,18 @@ def dp_sgd(
     """
     _refuse_undeclared(inputs, settings.declared_examples)
     expected = settings.sampling_probability * settings.declared_examples
-    gradients = ClippedGradients(model, loss, settings.clip_norm, settings.micro_batch)
+    sum_rows = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets)
     places = enough_slots(settings.declared_examples, settings.sampling_probability)
     parameters = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
     start = {name: parameter.detach().clone() for name, parameter in parameters.items()}
-    optimizer = LocalOptimizer(parameters.values(), settings.optimizer, settings.learning_rate, settings.momentum)
+    optimizer = LocalOptimizer(
+        parameters.values(), settings.optimizer, settings.learning_rate, settings.momentum, settings.weight_decay
+    )
     noise_sd = _noise_sd(sum(parameter.numel() for parameter in parameters.values()), settings)
     for step in range(resume(saves, parameters, optimizer).get("steps", 0), settings.steps):
         drawn = uniforms(settings.declared_examples)[: len(inputs)]  # as many draws, however many examples there are
         sample = np.flatnonzero(drawn < settings.sampling_probability)
-        clipped = gradients(inputs[sample], targets[sample], random_slots(len(sample), places, uniforms)).tensors
+        clipped = sum_rows(sample, random_slots(len(sample), places, uniforms), UNSAVED).tensors
         for name, parameter in parameters.items():  # one by one, so that no second model in float64 is held
             noised = release(clipped.pop(name).cpu().numpy().reshape(-1), noise_sd, normals)
             noised /= expected
@@ -138,8 +143,8 @@ def dp_sgd(
 def one_step(
     model: nn.Module,
     loss: Loss,
-    inputs: Tensor,
-    targets: Tensor,
+    inputs: Tensor | LazyRows,
+    targets: Tensor | None,
     *,
     learning_rate: float,
     clip_norm: float,
@@ -160,11 +165,11 @@ def one_step(
     """
     rate = positive("learning_rate", learning_rate) / count("declared_examples", declared_examples)
     _refuse_undeclared(inputs, declared_examples)
-    clipped = ClippedGradients(model, loss, clip_norm, micro_batch)(inputs, targets, slots, saves).tensors
+    clipped = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets)(None, slots, saves).tensors
     return {name: -rate * total.cpu().numpy() for name, total in clipped.items()}
 
 
-def _refuse_undeclared(inputs: Tensor, declared_examples: int) -> None:
+def _refuse_undeclared(inputs: Tensor | LazyRows, declared_examples: int) -> None:
     if len(inputs) > declared_examples:
         raise ValueError(f"inputs: expected at most the {declared_examples} declared examples, got more")
 

@@ -3,12 +3,14 @@
 The mechanism supplies the numbers (clip norm, noise multiplier, steps). The method bounds each example's contribution.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.nn import Module
+from torch.utils.data import Dataset
 
 from fedbucket.client.checkpoints import Saves
 from fedbucket.client.privacy.mechanisms import Difference, Mechanism
@@ -16,13 +18,20 @@ from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
 from fedbucket.client.privacy.noise import Source
 from fedbucket.exchange.errors import UnsupportedModel
+from fedbucket.learners.neural.collation import tensors_of_task
 from fedbucket.learners.neural.convex import full_batch_steps, refuse_unknown_convexity
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
+from fedbucket.learners.neural.per_example.lazy_rows import LazyRows
 from fedbucket.learners.neural.per_example.slots import enough_slots, random_slots
-from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics, refuse_unmapped
+from fedbucket.learners.neural.per_example.supported_layers import (
+    refuse_batch_statistics,
+    refuse_unmapped,
+    start_training,
+)
 from fedbucket.learners.neural.private_steps import DpSgd, dp_sgd, one_step
+from fedbucket.learners.neural.structures import describe_layout, join_rows, list_tensors
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.training import digest
+from fedbucket.learners.neural.training import digest, lazy_rows, stacked
 
 
 @dataclass(frozen=True)
@@ -30,21 +39,23 @@ class Examples:
     """The training examples and the sources of randomness for private training.
 
     Attributes:
-        inputs, targets: shapes (n, …), on the model's device.
+        inputs, targets: shapes (n, …), on the model's device; or lazy rows and None.
         loss: loss(output, target) of a batch.
         micro_batch: how many examples are held at a time; None to derive it from the model.
         normals: standard normals for noise.
         uniforms: uniforms on [0, 1) for secret samples.
         saves: the checkpoints that training resumes from.
+        round: whose learning rate applies.
     """
 
-    inputs: Tensor
-    targets: Tensor
+    inputs: Tensor | LazyRows
+    targets: Tensor | None
     loss: Loss
     micro_batch: int | None
     normals: Source
     uniforms: Source
     saves: Saves
+    round: int = 0
 
 
 Method = Callable[[Any, Module, Examples], Difference]
@@ -60,9 +71,20 @@ def train_privately(mechanism: Mechanism, module: Module, examples: Examples) ->
     return _find_method(mechanism)(mechanism, module, examples)
 
 
+def private_rows(
+    task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None
+) -> tuple[Tensor | LazyRows, Tensor | None]:
+    """Return the inputs and targets of `Examples`. Only what is in memory already is stacked."""
+    if tensors_of_task(task, dataset) is None:
+        return lazy_rows(task, dataset, device, micro_batch), None
+    inputs, targets = stacked(task, dataset)
+    return inputs.to(device), targets.to(device)
+
+
 def refuse_unfit_model(task: Task, module: Module, mechanism: Mechanism) -> None:
     """Raise UnsupportedModel for a model that the mechanism has no proof for."""
     with task.blamed("model()"):
+        start_training(module, private=True)
         refuse_batch_statistics(module)
         if mechanism.privacy.unit != "example":
             return
@@ -82,7 +104,7 @@ def _find_method(mechanism: Mechanism) -> Method:
 
 
 def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples) -> Difference:
-    train = mechanism.settings.train
+    train = mechanism.settings.train.for_round(examples.round, mechanism.settings.rounds)
     steps = DpSgd(
         clip_norm=mechanism.privacy.clip_norm,
         noise_multiplier=mechanism.event.noise_multiplier,
@@ -94,6 +116,7 @@ def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples)
         momentum=train.momentum,
         proximal_mu=train.proximal_mu,
         micro_batch=examples.micro_batch,
+        weight_decay=train.weight_decay,
     )
     return dp_sgd(
         module,
@@ -113,8 +136,7 @@ def _train_full_batch(mechanism: OrnsteinUhlenbeckMechanism, module: Module, exa
     if train.local_epochs > 1:
         return full_batch_steps(
             module,
-            inputs,
-            targets,
+            *_stack_rows(inputs, targets),
             learning_rate=train.learning_rate,
             steps=train.local_epochs,
             declared=declared,
@@ -131,8 +153,28 @@ def _train_full_batch(mechanism: OrnsteinUhlenbeckMechanism, module: Module, exa
         slots=random_slots(len(inputs), enough_slots(declared), examples.uniforms),
         micro_batch=examples.micro_batch,
         # If a sum resumed on other rows than it started with, a row that moved could count twice.
-        saves=examples.saves.bound(data_sha256=digest((inputs, targets))),
+        saves=examples.saves.bound(data_sha256=digest(_stream_tensors(inputs, targets))),
     )
+
+
+def _stream_tensors(inputs: Tensor | LazyRows, targets: Tensor | None) -> Iterator[Tensor]:
+    if not isinstance(inputs, LazyRows):
+        yield from list_tensors((inputs, targets))
+        return
+    for index in range(len(inputs)):
+        for tensor in list_tensors(inputs.load(index)):
+            yield from (torch.tensor(tensor.shape), tensor.reshape(-1))
+
+
+def _stack_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> tuple[Tensor, Tensor]:
+    """Return all rows as two tensors, which several full-batch steps need."""
+    rows: list[Any] = (
+        [inputs.load(index) for index in range(len(inputs))] if isinstance(inputs, LazyRows) else [(inputs, targets)]
+    )
+    if len({describe_layout(row) for row in rows}) > 1 or not all(isinstance(part, Tensor) for part in rows[0]):
+        raise UnsupportedModel("train.local_epochs: more than 1 needs rows that are one tensor each, of one shape")
+    stacked_inputs, stacked_targets = join_rows(rows) if len(rows) > 1 else rows[0]
+    return stacked_inputs, stacked_targets
 
 
 METHODS: Mapping[type[Mechanism], Method] = {

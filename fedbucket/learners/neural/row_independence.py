@@ -18,8 +18,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.exchange.errors import FedbucketError, TaskError, UnsupportedModel
+from fedbucket.learners.neural.collation import collate_examples
+from fedbucket.learners.neural.structures import list_tensors
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.training import stacked
 
 log = logging.getLogger(__name__)
 
@@ -94,9 +95,9 @@ def _load(task: Task, write: Extract, path: Path, without: int | None) -> tuple[
 
 
 def _rows(task: Task, dataset: Any) -> Rows:
-    tensors = stacked(task, dataset) if dataset is not None and len(dataset) else ()
-    rows = zip(*(tensor.numpy() for tensor in tensors), strict=True)
-    return Counter(b"".join(np.asarray(part).tobytes() for part in row) for row in rows)
+    with task.blamed("data()"):
+        rows = [collate_examples(task, [dataset[index]]) for index in range(len(dataset or ()))]
+    return Counter(b"".join(part.numpy().tobytes() for part in list_tensors(row)) for row in rows)
 
 
 def _extracts(source: Path) -> tuple[Extract, NDArray[np.int64]]:

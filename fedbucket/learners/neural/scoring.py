@@ -2,6 +2,7 @@
 
 import math
 import warnings
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -11,16 +12,21 @@ from torch.utils.data import Dataset
 
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.records import Metrics
-from fedbucket.learners.neural.batches import batches
+from fedbucket.learners.neural.classes import IGNORED
+from fedbucket.learners.neural.collation import load_batches
+from fedbucket.learners.neural.evaluation import Tally, metrics_of_tally, predictions, run_batches, tally_split
+from fedbucket.learners.neural.structures import count_rows, join_rows, map_tensors, select_rows
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.training import predictions
 from fedbucket.learners.scores import Answer, ConstantScores, Scores
 
+_LOADED = 64  # training rows at a time, of which the targets are kept
 _GROUPS = 20  # of rows, each left out once: enough for an interval, and as many calls of metrics() for each model
 
 
 def score(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu") -> Scores:
     """Return what `module` reaches on all of `dataset`; raises TaskError."""
+    if not task.has_own_metrics:
+        return _score_tally(tally_split(task, module, dataset, device))
     return _scores(task, *predictions(task, module, dataset, device))
 
 
@@ -34,9 +40,19 @@ def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: D
     Raises:
         TaskError: the task failed, or its metrics take no constant answer.
     """
-    output, target = predictions(task, module, dataset, "cpu")
     with task.blamed("data()"):
-        known = torch.cat([targets for _, targets in batches(trained, batch_size=len(trained))])  # type: ignore[arg-type]
+        targets = [part.targets for parts in load_batches(task, trained, batch_size=_LOADED) for part in parts]
+        known = join_rows(targets, IGNORED)
+    if not task.has_own_metrics:
+        batch, output = next(run_batches(task, module, dataset, "cpu"))
+        shares = _log_shares(known, task.align_classes(output, batch.targets)[0].shape[1])
+        tally = tally_split(task, module, dataset, "cpu", constant=shares)
+        return ConstantScores(**dict(_score_tally(tally)), answer="majority class")
+    output, target = predictions(task, module, dataset, "cpu")
+    if not isinstance(output, torch.Tensor) or not isinstance(target, torch.Tensor):
+        # Nothing says which output predicts which target, so every row gets the model's mean output.
+        mean = map_tensors(lambda each: each.double().mean(dim=0).to(each.dtype).expand_as(each).contiguous(), output)
+        return ConstantScores(**dict(_scores(task, mean, target)), answer="mean")
     with task.blamed("a constant answer"):
         found = _scores(task, _constant(task, output, target, known).expand_as(output).contiguous(), target)
     answer: Answer = "majority class" if _are_classes(known) else "mean"
@@ -50,8 +66,7 @@ def _constant(task: Task, output: torch.Tensor, target: torch.Tensor, known: tor
     mean: as it is, or as its logarithm or its logit, whichever has the least of the task's own loss.
     """
     if not target.is_floating_point() and output.ndim == target.ndim + 1 and output.shape[1] > 1:
-        shares = torch.bincount(known.flatten().long(), minlength=output.shape[1]).to(output.dtype) / known.numel()
-        return shares.clamp(min=1e-9).log().reshape(1, -1, *[1] * (output.ndim - 2))
+        return _log_shares(known, output.shape[1]).to(output.dtype).reshape(1, -1, *[1] * (output.ndim - 2))
     mean = known.to(output.dtype).mean(dim=0, keepdim=True)
     if not task.has_own_loss:
         are_logits = _are_classes(known) and ((output < 0) | (output > 1)).any()
@@ -66,19 +81,35 @@ def _constant(task: Task, output: torch.Tensor, target: torch.Tensor, known: tor
     return min(mean, mean.log(), mean.logit(), key=loss)
 
 
+def _log_shares(known: torch.Tensor, classes: int) -> torch.Tensor:
+    labels = known[known >= 0].long()
+    return (torch.bincount(labels, minlength=classes)[:classes] / len(labels)).clamp(min=1e-9).log()
+
+
 def _are_classes(targets: torch.Tensor) -> bool:
     return not targets.is_floating_point() or bool(((targets == 0) | (targets == 1)).all())
 
 
-def _scores(task: Task, output: torch.Tensor, target: torch.Tensor) -> Scores:
-    rows = len(target)
+def _scores(task: Task, output: Any, target: Any) -> Scores:
+    def measure(kept: torch.Tensor | None) -> Metrics:
+        return task.metrics(output, target) if kept is None else task.metrics(*select_rows((output, target), kept))
+
+    return _jackknife(count_rows(target), measure)
+
+
+def _score_tally(tally: Tally) -> Scores:
+    return _jackknife(len(tally.rows), lambda kept: metrics_of_tally(tally.rows if kept is None else tally.rows[kept]))
+
+
+def _jackknife(rows: int, measure: Callable[[torch.Tensor | None], Metrics]) -> Scores:
+    """Return the metrics of all rows, and of all but each group; `measure` takes a mask, or None for all."""
     # The groups are drawn, for rows may be sorted; always the same, for models are compared by them.
     groups = torch.randperm(rows, generator=torch.Generator().manual_seed(0)) % _GROUPS
     left_out = range(min(rows, _GROUPS) if rows > 1 else 0)
-    metrics = _finite(task.metrics(output, target))
+    metrics = _finite(measure(None))
     try:
         with warnings.catch_warnings(action="ignore"):  # a part may lack a class, of which an AUC complains
-            parts = [_finite(task.metrics(output[groups != out], target[groups != out])) for out in left_out]
+            parts = [_finite(measure(groups != out)) for out in left_out]
     except TaskError:
         parts = []  # the whole has a value, and no interval
     return Scores(rows=rows, metrics=metrics, partial=tuple(parts))

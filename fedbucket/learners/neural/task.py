@@ -5,15 +5,17 @@
     def loss(output, target) -> torch.Tensor: ...                           # optional, cross entropy by default
     def metrics(output, target) -> dict[str, float]: ...                    # optional, accuracy by default
     def train(model, source, round_) -> None: ...                           # optional: train `model` in place oneself
+    def collate(examples: list) -> batch: ...                               # optional: make a batch, padding it
 
-`data` gives pairs (input, target), the same ones at each call, or None for a split that the source does not have. A
+`data` gives the same examples at each call, or None for a split that the source does not have. An example, and a batch,
+is a pair (input, target) of tensors, dicts or tuples, or one dict with the key "labels", as in Hugging Face. A
 module finds the federation's [table] as its global TABLE, before any of its code runs.
 """
 
 import importlib.util
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,11 +33,13 @@ from fedbucket.exchange.errors import FedbucketError, TaskError
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import Table
 from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.neural.classes import LABELS, align_classes, default_loss, tally_rows
+from fedbucket.learners.neural.structures import list_leaves
 
 _DEFAULT_LOSS = "cross entropy, the loss of a task without loss(output, target),"
 _MOST_SHOWN = 4  # parts of an example; a list of a thousand is one thing
 
-Loss = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+Loss = Callable[[Any, Any], torch.Tensor]
 Load = Callable[[Path, Table | None], "Task"]
 
 
@@ -102,10 +106,10 @@ class Task:
         """Whether the task brings a loss of its own."""
         return hasattr(self.module, "loss")
 
-    def loss(self, output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+    def loss(self, output: Any, target: Any) -> torch.Tensor:
         """Return the mean loss of a batch, a scalar."""
         with self.blamed("loss()" if self.has_own_loss else _DEFAULT_LOSS):
-            loss = cast(Loss, getattr(self.module, "loss", torch.nn.functional.cross_entropy))(output, target)
+            loss = cast(Loss, getattr(self.module, "loss", default_loss))(output, target)
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             raise TaskError(f"{self.path}: loss() returned {_form(loss)}, expected one number: the mean of the batch")
         return loss
@@ -115,10 +119,11 @@ class Task:
         """Whether the task brings metrics of its own."""
         return hasattr(self.module, "metrics")
 
-    def metrics(self, output: torch.Tensor, target: torch.Tensor) -> Metrics:
+    def metrics(self, output: Any, target: Any) -> Metrics:
         """Return the metrics of a whole split."""
         if not self.has_own_metrics:
-            return self._accuracy(output, target)
+            right, counted = tally_rows(*self.align_classes(output, target)).sum(dim=0)
+            return {"accuracy": (right / counted).item()}
         with self.blamed("metrics()"):
             found = self.module.metrics(output, target)
             if not isinstance(found, Mapping):
@@ -127,29 +132,49 @@ class Task:
                 )
             return {str(name): float(value) for name, value in found.items()}
 
-    def _accuracy(self, output: torch.Tensor, target: torch.Tensor) -> Metrics:
-        """Return the share of right answers; outputs that are no classes are refused, for which it would be a number
-        without a meaning."""
-        if output.ndim < 2 or output.shape[1] < 2 or target.shape != output.shape[:1] + output.shape[2:]:
+    def align_classes(self, output: Any, target: Any, predicts_next: bool = False) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return what `classes.align_classes` does. Other outputs are refused, as their accuracy would mean nothing."""
+        if (aligned := align_classes(output, target, predicts_next)) is None:
             raise TaskError(
                 f"{self.path}: has no metrics(), and accuracy, the default, takes outputs of shape (n, classes) and "
                 f"targets of shape (n,); got {_form(output)} and {_form(target)}: add metrics(output, target), which "
                 'returns numbers by name, {"mse": 0.25}'
             )
-        right = (output.argmax(dim=1) == target) & output.isfinite().all(dim=1)  # of NaN, argmax is the first class
-        return {"accuracy": right.double().mean().item()}
+        return aligned
+
+    @property
+    def has_own_collate(self) -> bool:
+        """Whether the task makes its batches itself."""
+        return callable(getattr(self.module, "collate", None))
+
+    def collate(self, examples: Sequence[Any]) -> tuple[Any, Any]:
+        """Return the inputs and the targets that the task's collate() makes of examples."""
+        with self.blamed("collate()"):
+            return self.split_example(self.module.collate(list(examples)), "collate()")
+
+    def split_example(self, example: Any, call: str) -> tuple[Any, Any]:
+        """Return (input, target) of an example or a batch. A dict with labels is the input, and they are the target."""
+        if isinstance(example, Mapping) and LABELS in example:
+            return dict(example), example[LABELS]
+        if not isinstance(example, tuple | list) or len(example) != 2:
+            raise self._not_a_pair(example, call)
+        return dict(example[0]) if isinstance(example[0], Mapping) else example[0], example[1]
 
     def _refuse_other_than_pairs(self, dataset: Any, call: str) -> None:
         """Raise TaskError where the first example is no pair that batches can be made of."""
-        if not len(dataset):
+        if not len(dataset) or self.has_own_collate:
             return
         with self.blamed(call):
             example = dataset[0]
-        if not isinstance(example, tuple | list) or len(example) != 2 or not all(map(_is_numeric, example)):
-            raise TaskError(
-                f"{self.path}: {call} gave a first example of {_form(example)}, expected a pair (input, target), each "
-                "a tensor, an array or a number"
-            )
+        if not all(map(_is_numeric, list_leaves(self.split_example(example, call)))):
+            raise self._not_a_pair(example, call)
+
+    def _not_a_pair(self, example: Any, call: str) -> TaskError:
+        return TaskError(
+            f"{self.path}: {call} gave a first example of {_form(example)}, expected a pair (input, target), each "
+            f'a tensor, an array or a number, or a dict or tuple of them; or one dict with "{LABELS}". Other examples '
+            "need a collate(examples) that returns such a batch"
+        )
 
     @contextmanager
     def blamed(self, call: str) -> Iterator[None]:
@@ -213,10 +238,10 @@ def task_of(functions: Mapping[str, Callable[..., Any]], version: str) -> Task:
     Args:
         version: as in `Task`.
     """
-    if not {"model", "data"} <= set(functions) <= {"model", "data", "loss", "metrics", "train"}:
+    if not {"model", "data"} <= set(functions) <= {"model", "data", "loss", "metrics", "train", "collate"}:
         raise TaskError(
-            'tasks: expected the functions "model" and "data" and, where the defaults do not fit, "loss", "metrics" or '
-            f'"train", got {sorted(functions)}'
+            'tasks: expected the functions "model" and "data" and, where the defaults do not fit, "loss", "metrics", '
+            f'"collate" or "train", got {sorted(functions)}'
         )
     if strays := [name for name, function in functions.items() if not callable(function)]:
         raise TaskError(f"tasks: expected functions, got {_form(functions[strays[0]])} as {strays[0]!r}")

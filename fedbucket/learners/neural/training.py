@@ -15,12 +15,15 @@ from torch.utils.data import BatchSampler, Dataset, RandomSampler, TensorDataset
 from fedbucket.client.checkpoints import UNSAVED, Checkpoint, Saves
 from fedbucket.client.privacy.noise import Source
 from fedbucket.exchange.errors import TaskError, UnsupportedModel
-from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import TrainSettings
-from fedbucket.learners.neural.batches import batches, in_memory
+from fedbucket.learners.neural.collation import Batch, compute_loss, load_batches, load_row, tensors_of_task
+from fedbucket.learners.neural.evaluation import evaluate as evaluate
+from fedbucket.learners.neural.evaluation import predictions as predictions
+from fedbucket.learners.neural.evaluation import refuse_empty_split
 from fedbucket.learners.neural.optimizer import LocalOptimizer
 from fedbucket.learners.neural.per_example.kernel_probe import needs_single_rows
 from fedbucket.learners.neural.per_example.layer_hooks import Taps, one_at_a_time, output_of
+from fedbucket.learners.neural.per_example.lazy_rows import LazyRows
 from fedbucket.learners.neural.per_example.slots import (
     DEFAULT_MICRO_BATCH,
     HOLE,
@@ -30,12 +33,12 @@ from fedbucket.learners.neural.per_example.slots import (
     micro_batches,
     seated,
 )
+from fedbucket.learners.neural.per_example.supported_layers import start_training
 from fedbucket.learners.neural.snapshots import resume, snapshot, tensors_of
+from fedbucket.learners.neural.structures import count_rows, list_tensors, map_tensors, to_device
 from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.torch_internals import is_batch_norm
 
-_FEWEST, _MOST = 16, 1024  # examples that are evaluated at a time
-_ELEMENTS = 2**16  # of their inputs: a layer may make a hundred times as many, which then take some hundred MB at most
 _WORDS = slice(3, 627)  # where torch's state of a Mersenne Twister, in words of 8 bytes, has its 624 numbers
 
 
@@ -48,6 +51,7 @@ def fit(
     epochs: int,
     device: str,
     saves: Saves = UNSAVED,
+    private: bool = False,
 ) -> list[float]:
     """Train `module` in place by mini-batch gradient descent; return the mean loss of each epoch.
 
@@ -58,16 +62,19 @@ def fit(
         device: where to compute; `module` is moved there.
         saves: where training goes on from. It comes to the same bytes as if it had never stopped, and used examples are
             not loaded again.
+        private: as for `start_training`.
 
     Raises:
         TaskError: the task's model, data or loss failed.
         TrainingPaused, RoundClosed: from `saves`.
     """
     seed_torch(seed)
-    module.to(device).train()
+    start_training(module.to(device), private)
     anchor = [parameter.detach().clone() for parameter in module.parameters()] if settings.proximal_mu else []
-    optimizer = LocalOptimizer(module.parameters(), settings.optimizer, settings.learning_rate, settings.momentum)
-    if (tensors := in_memory(dataset)) is not None:
+    optimizer = LocalOptimizer(
+        module.parameters(), settings.optimizer, settings.learning_rate, settings.momentum, settings.weight_decay
+    )
+    if (tensors := tensors_of_task(task, dataset)) is not None:
         dataset = TensorDataset(*tensors)  # a part of another data set would be copied in every epoch
     size: int = len(dataset)  # type: ignore[arg-type]
     batch_size = settings.batch_size or size
@@ -80,29 +87,24 @@ def fit(
     with task.blamed("training"):
         for epoch in range(epochs):
             done = steps - epoch * steps_each
-            for inputs, targets in _batches(dataset, batch_size, order, max(0, done), drop_last):
+            for parts in _batches(task, dataset, batch_size, order, max(0, done), drop_last):
                 optimizer.zero_grad()
-                loss = task.loss(module(inputs.to(device)), targets.to(device))
+                loss = compute_loss(task, module, parts, device)
                 (loss + _proximal(module, anchor, settings.proximal_mu)).backward()  # type: ignore[no-untyped-call]
                 if settings.gradient_clip is not None:
                     torch.nn.utils.clip_grad_norm_(module.parameters(), settings.gradient_clip)
                 optimizer.step()
-                steps, totals[epoch] = steps + 1, totals[epoch] + loss.item() * len(targets)
+                steps, totals[epoch] = steps + 1, totals[epoch] + loss.item() * sum(part.rows for part in parts)
                 saves.passed(partial(_checkpoint, module, optimizer, {"steps": steps, "totals": totals}))
     return [total / (size - drop_last) for total in totals]
 
 
 def _normalises_batches(module: Module) -> bool:
-    return any(map(is_batch_norm, module.modules()))
+    return any(is_batch_norm(layer) and layer.training for layer in module.modules())
 
 
 def _checkpoint(module: Module, optimizer: LocalOptimizer, place: Mapping[str, Any]) -> Checkpoint:
     return snapshot(tensors_of(module), optimizer, place)
-
-
-def evaluate(task: Task, module: Module, dataset: Dataset[Any], device: str) -> Metrics:
-    """Return the task's metrics of `module` on all of `dataset`; raises TaskError."""
-    return task.metrics(*predictions(task, module, dataset, device))
 
 
 def count_correct(task: Task, module: Module, dataset: Dataset[Any], device: str, slots: Slots) -> int:
@@ -118,71 +120,65 @@ def count_correct(task: Task, module: Module, dataset: Dataset[Any], device: str
         TaskError: as `evaluate`.
         UnsupportedModel: other shapes than (n, classes) and (n,): one example could move the number by more than 1.
     """
-    _refuse_nothing(task, dataset)
+    refuse_empty_split(task, dataset)
     hold_threads()
-    inputs, targets = (tensor.to(device) for tensor in stacked(task, dataset))
+    module.to(device).eval()
+    if tensors_of_task(task, dataset) is not None:
+        inputs, targets = to_device(stacked(task, dataset), device)
+        return _count_in_slots(task, module, inputs, targets, slots)
+    rows = lazy_rows(task, dataset, device, None)
+    groups = (group for block in micro_batches(len(slots), rows.block) for group in rows.group_by_shape(slots[block]))
+    return sum(_count_in_slots(task, module, inputs, targets, own) for _, inputs, targets, own in groups)
+
+
+def _count_in_slots(task: Task, module: Module, inputs: Any, targets: Any, slots: Slots) -> int:
     taps = Taps({})
-    answer, correct = _one_at_a_time(module.to(device).eval(), taps), 0
+    answer, correct = _one_at_a_time(module, taps), 0
     with torch.no_grad(), task.blamed("evaluation of an empty slot, which holds zeros,"):
         answer(seated(inputs, np.array([HOLE])))  # or it would fail only where a row is missing, and tell of that
-    size = 1 if needs_single_rows(module, taps.functions, inputs.device) else DEFAULT_MICRO_BATCH
+    size = 1 if needs_single_rows(module, taps.functions, list_tensors(inputs)[0].device) else DEFAULT_MICRO_BATCH
     for batch in micro_batches(len(slots), size):
         rows = slots[batch]
         with torch.no_grad(), task.blamed("evaluation"):
             outputs = answer(seated(inputs, rows))
-        if outputs.ndim != 2 or targets.ndim != 1:
+        if outputs.ndim != 2 or not isinstance(targets, torch.Tensor) or targets.ndim != 1:
             raise UnsupportedModel(
                 f"{task.path}: a noised accuracy can be shared only if an example has one row of outputs and one "
-                f"class: expected shapes (n, classes) and (n,), got {(len(inputs), *outputs.shape[1:])} and "
-                f'{tuple(targets.shape)}; set metrics.share = "none"'
+                f"class: expected shapes (n, classes) and (n,), got {(count_rows(inputs), *outputs.shape[1:])} and "
+                f'{tuple(list_tensors(targets)[0].shape)}; set metrics.share = "none"'
             )
         right = (outputs.argmax(dim=1) == seated(targets, rows)) & outputs.isfinite().all(dim=1)
         correct += int((right.cpu() & torch.from_numpy(rows != HOLE)).sum())
     return correct
 
 
-def _one_at_a_time(module: Module, taps: Taps) -> Callable[[torch.Tensor], torch.Tensor]:
+def _one_at_a_time(module: Module, taps: Taps) -> Callable[[Any], torch.Tensor]:
     weights = {name: aligned(p.detach()) for name, p in module.named_parameters()}
 
-    def answer(row: torch.Tensor) -> torch.Tensor:
+    def answer(row: Any) -> torch.Tensor:
         with one_at_a_time(taps):
-            found: torch.Tensor = output_of(module, weights, row.unsqueeze(0)).squeeze(0)
-        return found
+            output = output_of(module, weights, map_tensors(lambda each: each.unsqueeze(0), row))
+        scores = output.get("logits") if isinstance(output, Mapping) else output
+        if not isinstance(scores, torch.Tensor):
+            raise UnsupportedModel('a noised accuracy needs one tensor of outputs: set metrics.share = "none"')
+        return scores.squeeze(0)
 
     return vmap(answer, randomness="different")
 
 
-def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the outputs of `module` for all of `dataset`, and the targets, on the CPU; raises TaskError."""
-    _refuse_nothing(task, dataset)
-    module.to(device).eval()
-    outputs, targets = [], []
-    with torch.no_grad(), task.blamed("evaluation"):
-        elements = torch.as_tensor(dataset[0][0]).numel()
-        together = min(_MOST, max(_FEWEST, _ELEMENTS // max(1, elements)))
-        for inputs, target in batches(dataset, batch_size=together):
-            if not isinstance(output := module(inputs.to(device)), torch.Tensor):
-                raise TaskError(
-                    f"{task.path}: model() gives a {type(output).__name__}, expected one tensor when it is "
-                    "evaluated, as metrics(output, target) takes it"
-                )
-            outputs.append(output.cpu())
-            targets.append(target)
-    return torch.cat(outputs), torch.cat(targets)
+def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None) -> LazyRows:
+    """Return a data set as rows that are loaded one by one. Those of a collate() usually differ, and go singly."""
+    block = micro_batch or (1 if task.has_own_collate else DEFAULT_MICRO_BATCH)
+    return LazyRows(len(dataset), lambda index: to_device(load_row(task, dataset, index)[:2], device), block)  # type: ignore[arg-type]
 
 
-def _refuse_nothing(task: Task, dataset: Dataset[Any]) -> None:
-    if not len(dataset):  # type: ignore[arg-type]
-        raise TaskError(
-            f"{task.path}: data() gave no examples to evaluate on; expected some, or None for no such split"
-        )
-
-
-def stacked(task: Task, dataset: Dataset[Any]) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return all inputs and all targets of `dataset` as two tensors, examples in front; raises TaskError."""
+def stacked(task: Task, dataset: Dataset[Any]) -> tuple[Any, Any]:
+    """Return all inputs and all targets of `dataset`, examples in front; raises TaskError if their shapes differ."""
     with task.blamed("data()"):
-        inputs, targets = next(iter(batches(dataset, batch_size=len(dataset))))  # type: ignore[arg-type]
-    return inputs, targets
+        batch, *others = next(iter(load_batches(task, dataset, batch_size=len(dataset))))  # type: ignore[arg-type]
+    if others:
+        raise TaskError(f"{task.path}: data() gives rows of different shapes; expected one shape")
+    return batch.inputs, batch.targets
 
 
 def digest(tensors: Iterable[torch.Tensor]) -> str:
@@ -224,9 +220,11 @@ class _Remaining(BatchSampler):
 
 
 def _batches(
-    dataset: Dataset[Any], batch_size: int, order: torch.Generator, skip: int, drop_last: bool
-) -> Iterable[Any]:
-    return batches(dataset, batch_sampler=_Remaining(dataset, batch_size, order, skip, drop_last), generator=order)
+    task: Task, dataset: Dataset[Any], batch_size: int, order: torch.Generator, skip: int, drop_last: bool
+) -> Iterable[list[Batch]]:
+    return load_batches(
+        task, dataset, batch_sampler=_Remaining(dataset, batch_size, order, skip, drop_last), generator=order
+    )
 
 
 def _proximal(module: Module, anchor: list[torch.Tensor], mu: float) -> torch.Tensor | float:

@@ -178,7 +178,15 @@ def test_more_metrics_than_the_parent_takes_are_told_before_anything_is_charged(
         learning(tmp_path, settings)(assigned(settings, first))
 
 
-@pytest.mark.parametrize("value", ["nan", "inf", "-1e+100"])
+def test_a_metric_that_is_undefined_at_one_client_is_left_out_with_a_note(tmp_path: Path, caplog):
+    write_data(tmp_path / "own.npz")
+    settings = federation_settings(metrics={"share": "open"}, stop={"patience": 2, "metric": "auc"})
+    first = initial_model(task(tmp_path, "def metrics(*_): return {'accuracy': 0.5, 'auc': float('nan')}"), settings)
+    assert learning(tmp_path, settings)(assigned(settings, first)).metrics == {"accuracy": 0.5}
+    assert "undefined on its validation rows: auc" in caplog.text
+
+
+@pytest.mark.parametrize("value", ["inf", "-1e+100"])
 def test_a_shared_metric_that_the_parent_would_reject_is_told_before_anything_is_charged(tmp_path: Path, value: str):
     write_data(tmp_path / "own.npz")
     unfit = f"def metrics(output, target): return {{'accuracy': 0.5, 'auc': float('{value}')}}"

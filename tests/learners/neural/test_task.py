@@ -144,7 +144,7 @@ def test_data_must_return_a_dataset_with_a_length(tmp_path: Path, returned: str)
         ("[{'inputs': torch.ones(2), 'targets': 1}]", "a dict"),
         ("[(torch.ones(2), torch.ones(2), 1)]", "(a tensor of shape (2,), a tensor of shape (2,), an int)"),
         ("[('once upon a time', 1)]", "(a str, an int)"),
-        ("[((torch.ones(2), torch.ones(2)), 1)]", "((a tensor of shape (2,), a tensor of shape (2,)), an int)"),
+        ("[((torch.ones(2), 'a note'), 1)]", "((a tensor of shape (2,), a str), an int)"),
     ],
 )
 def test_examples_that_are_no_pairs_are_told_without_their_content(tmp_path: Path, returned: str, came: str):

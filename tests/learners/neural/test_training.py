@@ -233,4 +233,4 @@ def test_large_examples_are_evaluated_a_few_at_a_time(squares: Task, shape: tupl
             return inputs.flatten(1).mean(1, keepdim=True)
 
     evaluate(squares, Mean(), TensorDataset(torch.zeros(together + 1, *shape), torch.zeros(together + 1, 1)), "cpu")
-    assert seen == [together, 1]
+    assert seen == [1, together, 1]  # the first row alone shows how large the outputs are

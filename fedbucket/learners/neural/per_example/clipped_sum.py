@@ -44,6 +44,7 @@ from fedbucket.learners.neural.per_example.slots import (
 )
 from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics, refuse_unmapped
 from fedbucket.learners.neural.snapshots import resume, snapshot
+from fedbucket.learners.neural.structures import count_rows, list_tensors, map_tensors
 
 log = logging.getLogger(__name__)
 
@@ -64,6 +65,12 @@ class ClippedSum(NamedTuple):
 
     tensors: dict[str, Tensor]
     non_finite: int
+
+
+def warn_of_zeros(non_finite: int, examples: int) -> None:
+    """Log, for the client's own people, how many examples counted as 0."""
+    if non_finite:
+        log.warning(_NOT_FINITE, non_finite, examples)
 
 
 def rounding(slots: int, dimension: int) -> float:
@@ -129,46 +136,53 @@ class ClippedGradients:
         """
         if len(inputs) != len(targets):
             raise ValueError(f"targets: expected {len(inputs)} like the inputs, got {len(targets)}")
+        trained = {name: p for name, p in self._model.named_parameters() if p.requires_grad}
+        sums = {name: torch.zeros(p.shape, dtype=torch.float64, device=p.device) for name, p in trained.items()}
+        non_finite = self.add_to(sums, inputs, targets, slots, saves)
+        warn_of_zeros(non_finite, len(inputs))
+        return ClippedSum(sums, non_finite)
+
+    def add_to(self, sums: dict[str, Tensor], inputs: Any, targets: Any, slots: Slots, saves: Saves = UNSAVED) -> int:
+        """Add what a call returns to `sums`, and return how many examples count as 0. Examples may be nested."""
         parameters = {name: _laid_out(p.detach()) for name, p in self._model.named_parameters() if p.requires_grad}
-        sums = {name: torch.zeros(p.shape, dtype=torch.float64, device=p.device) for name, p in parameters.items()}
+        tensors = list_tensors(inputs)
+        device, elements = tensors[0].device, sum(each.shape[1:].numel() for each in tensors)
         target = self._clip_norm * (1 - rounding(len(slots), sum(total.numel() for total in sums.values())))
         hold_threads()
         kept = {**sums, _SLOTS: torch.from_numpy(slots.copy())}
         if self._layers is None:
             self._layers = self._tried(parameters, inputs, targets)
         begun = resume(saves, kept, None)  # after the trial, which may draw random numbers
-        non_finite = begun.get("non_finite", 0)
+        non_finite: int = begun.get("non_finite", 0)
         if begun.get("general"):
             self._layers = {}
         done = begun.get("slots", 0)
         while done < len(slots):
-            size = self._micro_batch or usual_micro_batch(self._model, self._layers, inputs.shape[1:].numel())
+            size = self._micro_batch or usual_micro_batch(self._model, self._layers, elements)
             batch = next(micro_batches(len(slots), size, done))
             rows = kept[_SLOTS][batch].numpy()
             present = torch.from_numpy(rows != HOLE)
             with room_for(len(rows), parameters, self._layers):
                 gradients = self._gradients(parameters, seated(inputs, rows), seated(targets, rows))
-                if len(rows) > 1 and needs_single_rows(self._model, self._functions, inputs.device):
+                if len(rows) > 1 and needs_single_rows(self._model, self._functions, device):
                     self._micro_batch = 1
                     continue  # these gradients are discarded
                 add = narrow.add_clipped if narrow.suits(sums, gradients, target) else add_clipped
                 with torch.no_grad():  # a tensor that is no parameter may ask for a gradient, too
-                    non_finite += add(sums, gradients, present.to(inputs.device), target)
+                    non_finite += add(sums, gradients, present.to(device), target)
             del gradients  # or two micro-batches would be in memory
             done = batch.stop
             place = {"slots": done, "non_finite": non_finite, "general": not self._layers}
             saves.passed(partial(snapshot, kept, None, place))
-        if non_finite:
-            log.warning(_NOT_FINITE, non_finite, len(inputs))
-        return ClippedSum(sums, non_finite)
+        return non_finite
 
-    def _tried(self, parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> dict[str, Layer]:
+    def _tried(self, parameters: dict[str, Tensor], inputs: Any, targets: Any) -> dict[str, Layer]:
         """Return the layers to tap, by a trial on zeros: a model may keep what it first saw.
 
         A task that fails on a hole fails here. It would otherwise fail only where a row is missing, and tell of that.
         """
-        x, y = (examples.new_zeros((1, *examples.shape[1:])) for examples in (inputs, targets))
-        if not (layers := find_layers(self._model, self._loss, parameters, x.clone(), y.clone())):
+        x, y = map_tensors(lambda examples: examples.new_zeros((1, *examples.shape[1:])), (inputs, targets))
+        if not (layers := find_layers(self._model, self._loss, parameters, *map_tensors(Tensor.clone, (x, y)))):
             try:
                 with room_for(1, parameters, layers):
                     self._gradients(parameters, x, y)
@@ -179,7 +193,7 @@ class ClippedGradients:
                 raise
         return layers
 
-    def _gradients(self, parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> list[Gradient | Product]:
+    def _gradients(self, parameters: dict[str, Tensor], x: Any, y: Any) -> list[Gradient | Product]:
         layers = self._layers or {}
         cut = {name: parameters[name] for weight, layer in layers.items() for name in (weight, layer.bias) if name}
         free = {name: parameter for name, parameter in parameters.items() if name not in cut}
@@ -191,16 +205,16 @@ class ClippedGradients:
             self._layers = {}  # the model ran otherwise than on its trial: from now on, every parameter the general way
             return self._gradients(parameters, x, y)
         tapped = [layer.gradient(name, layer.bias, seen[name], deltas[name]) for name, layer in layers.items()]
-        return [*tapped, *(Dense(name, gradient.reshape(len(x), -1)) for name, gradient in dense.items())]
+        return [*tapped, *(Dense(name, gradient.reshape(count_rows(x), -1)) for name, gradient in dense.items())]
 
-    def _differentiate(self, cut: dict[str, Tensor], free: dict[str, Tensor], taps: Taps, x: Tensor, y: Tensor) -> Any:
+    def _differentiate(self, cut: dict[str, Tensor], free: dict[str, Tensor], taps: Taps, x: Any, y: Any) -> Any:
         # ((gradients in `free`, gradients in the taps), what was seen), each by name and with the examples in front.
         frozen = {name: aligned(p.detach()) for name, p in self._model.named_parameters() if not p.requires_grad}
 
-        def example_loss(free: dict[str, Tensor], zeros: dict[str, Tensor], x: Tensor, y: Tensor) -> Any:
+        def example_loss(free: dict[str, Tensor], zeros: dict[str, Tensor], x: Any, y: Any) -> Any:
             with one_at_a_time(taps.adding(zeros)):
-                output = output_of(self._model, frozen | cut | free, x.unsqueeze(0))
-                loss = self._loss(output, y.unsqueeze(0))
+                x, y = map_tensors(lambda each: each.unsqueeze(0), (x, y))
+                loss = self._loss(output_of(self._model, frozen | cut | free, x), y)
             if not loss.requires_grad and all(taps.calls[name] == 1 for name in zeros):
                 raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")
             return loss, taps
@@ -209,7 +223,7 @@ class ClippedGradients:
         return vmap(partial(_of_one_example, example_loss, free, zeros), randomness="different")(x, y)
 
 
-def _of_one_example(example_loss: Any, free: dict[str, Tensor], zeros: dict[str, Tensor], x: Tensor, y: Tensor) -> Any:
+def _of_one_example(example_loss: Any, free: dict[str, Tensor], zeros: dict[str, Tensor], x: Any, y: Any) -> Any:
     """Return what `torch.func.grad(example_loss)` would. `grad` imports torch's compiler, which takes a second.
 
     The way back must be under `vmap`, too. On a whole batch torch chooses some formulas by all rows together: that of a
@@ -217,7 +231,7 @@ def _of_one_example(example_loss: Any, free: dict[str, Tensor], zeros: dict[str,
     """
 
     def there_and_back(*inputs: dict[str, Tensor]) -> Any:
-        loss, taps = example_loss(*inputs, x.clone(), y.clone())  # a task may change them in place
+        loss, taps = example_loss(*inputs, *map_tensors(Tensor.clone, (x, y)))  # a task may change them in place
         leaves = [leaf for some in inputs for leaf in some.values()]
         gradients = iter(_backward(loss.sum(), leaves, taps.needs_graph))
         return loss, ([{name: next(gradients) for name in some} for some in inputs], taps.seen)

@@ -19,17 +19,20 @@ from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.overrides import TorchFunctionMode
 
+from fedbucket.exchange.errors import TaskError
 from fedbucket.learners.neural.per_example.attention import multi_head_attention
 from fedbucket.learners.neural.per_example.gradients import Gradient, Product, of_convolution, of_embedding, of_linear
 from fedbucket.learners.neural.per_example.lstm import lstm
 from fedbucket.learners.neural.per_example.non_raising import quietly
 from fedbucket.learners.neural.per_example.supported_layers import refuse_decisions, refuse_uneven_draws
+from fedbucket.learners.neural.structures import call_arguments
 from fedbucket.learners.neural.torch_internals import count_writes, find_tensor_registries, pretend_to_compile
 
 log = logging.getLogger(__name__)
 
-Loss = Callable[[Any, Tensor], Tensor]
+Loss = Callable[[Any, Any], Tensor]
 
+_AUTOCAST = ("cpu", "cuda")
 _NEED_GRAPH = {"group_norm", "mish", "_weight_norm", "cumprod"}
 
 
@@ -95,6 +98,9 @@ class Taps(TorchFunctionMode):
         refuse_uneven_draws(function, args, kwargs or {})
         self.functions.add(getattr(function, "__name__", ""))
         answer: Callable[..., Any] = self._answers.get(function) or function
+        for kind in _AUTOCAST:
+            if torch.is_autocast_enabled(kind):  # `vmap` has no autocast, so the model keeps its own precision
+                torch.set_autocast_enabled(kind, False)
         return answer(*args, **(kwargs or {}))
 
     def cut(self, weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor | None]:
@@ -202,25 +208,27 @@ def one_at_a_time(taps: Taps) -> Iterator[None]:
     except RuntimeError as error:
         refuse_decisions(error)
         raise
+    except TaskError as error:  # of the task's loss
+        if isinstance(error.__cause__, RuntimeError):
+            refuse_decisions(error.__cause__)
+        raise
 
 
-def output_of(model: nn.Module, parameters: Mapping[str, Tensor], x: Tensor) -> Any:
+def output_of(model: nn.Module, parameters: Mapping[str, Tensor], x: Any) -> Any:
     """Return the output of `model` with these `parameters`, and leave nothing of `x` in its buffers."""
     buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
     layers = [layer for layer in model.modules() if not isinstance(layer, torch.jit.ScriptModule)]
     held = [each for layer in layers for each in find_tensor_registries(layer)]
     before = [each.copy() for each in held]
     try:
-        return functional_call(model, {**buffers, **parameters}, (x,))
+        return functional_call(model, {**buffers, **parameters}, *call_arguments(model, x))
     finally:  # torch does not put back a buffer that was None, nor the tensors of a layer that has two names
         for each, old in zip(held, before, strict=True):
             each.clear()
             each.update(old)
 
 
-def find_layers(
-    model: nn.Module, loss: Loss, parameters: Mapping[str, Tensor], x: Tensor, y: Tensor
-) -> dict[str, Layer]:
+def find_layers(model: nn.Module, loss: Loss, parameters: Mapping[str, Tensor], x: Any, y: Any) -> dict[str, Layer]:
     """Return, by weight, each layer that is called once, and shares no parameter.
 
     A trial on one example finds these layers. The layers are cut off from their parameters in the trial, so that a

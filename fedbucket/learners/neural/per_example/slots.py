@@ -11,6 +11,7 @@ row, its slot and the shapes alone, which it assumes: docs/concepts/privacy-proo
 
 from bisect import bisect_left
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,6 +21,7 @@ from torch import Tensor
 from fedbucket.client.privacy.accounting import OVERFLOW
 from fedbucket.client.privacy.noise import Source
 from fedbucket.exchange.checks import count, probability
+from fedbucket.learners.neural.structures import map_tensors
 
 DEFAULT_MICRO_BATCH = 64  # of most networks more would leave the cache, and fewer wait for Python
 HOLE = -1
@@ -64,11 +66,15 @@ def micro_batches(slots: int, micro_batch: int, done: int = 0) -> Iterator[slice
     return (slice(start, min(start + size, slots)) for start in range(done, slots, size))
 
 
-def seated(examples: Tensor, slots: Slots) -> Tensor:
-    """Return a batch with each row in its slot, and zeros in the holes: shape (slots, …).
+def seated(examples: Any, slots: Slots) -> Any:
+    """Return a batch with each row in its slot, and zeros in the holes: shape (slots, …). Examples may be nested.
 
     It is memory of torch's own, wherever the examples lie. A NumPy array may begin anywhere.
     """
+    return map_tensors(lambda tensor: _seated(tensor, slots), examples)
+
+
+def _seated(examples: Tensor, slots: Slots) -> Tensor:
     batch = examples.new_zeros((len(slots), *examples.shape[1:]))
     present = np.flatnonzero(slots != HOLE)
     batch[present] = examples[slots[present]]

@@ -1,9 +1,11 @@
 """Layers that no proof for single examples covers are refused by name, with what to take instead."""
 
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch import nn
+from torch.utils import checkpoint
 
 from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.learners.neural.torch_internals import is_batch_norm, is_instance_norm
@@ -16,14 +18,26 @@ _MIXES = "lets one example change the results of others"
 _SCALES = "scales its weights by the examples that it sees; leave max_norm out"
 
 
+def start_training(model: nn.Module, private: bool) -> None:
+    """Put a model in training mode. Under privacy, a batch norm whose weights are frozen keeps its statistics too."""
+    model.train()
+    for layer in model.modules() if private else ():
+        if is_batch_norm(layer) and layer.affine and not any(each.requires_grad for each in layer.parameters()):
+            layer.eval()
+
+
 def refuse_batch_statistics(model: nn.Module) -> None:
-    """Raise UnsupportedModel if a layer mixes the examples of a batch, or keeps statistics of them."""
+    """Raise UnsupportedModel if a layer mixes the examples of a batch, or keeps statistics of them.
+
+    A layer in evaluation mode with stored statistics is a fixed affine map of each row, and passes.
+    """
     for name, layer in model.named_modules():
         running = is_instance_norm(layer) and layer.track_running_stats
-        if running or is_batch_norm(layer):
+        if (running or is_batch_norm(layer)) and (layer.training or not layer.track_running_stats):
             raise UnsupportedModel(
                 f"layer {name!r}: expected one that treats each example independently, got {type(layer).__name__}, "
-                "which keeps statistics of the whole batch; replace it with GroupNorm"
+                "which keeps statistics of the whole batch; replace it with GroupNorm or, if it is pretrained, "
+                "freeze it with requires_grad_(False)"
             )
 
 
@@ -60,7 +74,17 @@ def refuse_uneven_draws(function: Callable[..., Any], args: Sequence[Any], kwarg
 
 
 def refuse_decisions(error: RuntimeError) -> None:
-    """Raise UnsupportedModel if a model failed because it decides by what it sees."""
+    """Raise UnsupportedModel if a model failed because of something that `vmap` cannot do."""
+    if any(frame.filename == checkpoint.__file__ for frame in traceback.extract_tb(error.__traceback__)):
+        raise UnsupportedModel(
+            "the model uses gradient checkpointing, with which torch cannot compute per-example gradients: turn it "
+            "off, and lower micro_batch in client.toml to save memory"
+        ) from error
+    if "vmap" in str(error) and any(word in str(error) for word in ("inplace", "in-place", "scatter_")):
+        raise UnsupportedModel(
+            "the model or its loss writes an example's values into a new tensor in place, for which torch cannot "
+            "compute per-example gradients: use F.one_hot instead of scatter_, or the operation without its underscore"
+        ) from error
     if "data-dependent control flow" in str(error):
         raise UnsupportedModel(
             "the model branches on an example's values (`if` on a tensor, or .item()), for which torch cannot "

@@ -5,7 +5,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from fedbucket.learners.neural.evaluation import evaluate
 from tests.learners.neural.per_example.test_clipped_sum import one_by_one
+from tests.learners.neural.tasks import final_metrics, make_task, study
 from tests.support.clipped import clipped_gradient_sum
 
 transformers = pytest.importorskip("transformers", reason="transformers is not installed")
@@ -41,3 +43,30 @@ def test_a_model_with_an_attention_mask_is_taken_example_by_example(kind: str) -
     found = clipped_gradient_sum(model, cross_entropy, tokens, classes, 0.5).tensors
     for name, expected in one_by_one(model, tokens, classes, 0.5).items():
         torch.testing.assert_close(found[name], expected, rtol=1e-4, atol=1e-6)
+
+
+def language_model():
+    config = transformers.GPT2Config(
+        vocab_size=12, n_embd=16, n_layer=1, n_head=2, n_positions=8, eos_token_id=0, bos_token_id=0
+    )
+    return transformers.GPT2LMHeadModel(config)
+
+
+def counting(*_):
+    """Return runs of consecutive tokens of two lengths, as a tokenizer gives them, after a prompt without labels."""
+    runs = [[(at + step) % 12 for step in range(4 + at % 2)] for at in range(48)]
+    return [{"input_ids": run, "attention_mask": [1] * len(run), "labels": [-100, -100, *run[2:]]} for run in runs]
+
+
+def test_the_default_metrics_of_a_language_model_shift_the_labels_as_its_own_loss_does():
+    task, module = make_task(model=language_model, data=counting), language_model().eval()
+    rows = counting()[::2]
+    batch = {name: torch.tensor([row[name] for row in rows]) for name in rows[0]}
+    assert evaluate(task, module, rows, "cpu")["loss"] == pytest.approx(module(**batch).loss.item())
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("privacy", ["none", "example"])
+def test_a_language_model_trains_on_dicts_with_ignored_labels(privacy):
+    settings = study(privacy, 48, rounds=25, learning_rate=0.3 if privacy == "none" else 1.0)
+    assert final_metrics(make_task(model=language_model, data=counting), settings)["accuracy"] > 0.25  # chance: 1 in 12

@@ -1,0 +1,52 @@
+"""Class scores and labels in the layouts of PyTorch and of Hugging Face: the default loss and accuracy."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module, functional
+
+IGNORED = -100  # the label of a position that counts neither in the loss nor in the accuracy
+LABELS = "labels"
+
+
+def default_loss(output: Any, target: Tensor) -> Any:
+    """Return the loss that the model computed itself, as those of Hugging Face do, or else the cross entropy."""
+    if isinstance(output, Mapping):
+        if output.get("loss") is not None:
+            return output["loss"]
+        if "logits" in output:
+            output = output["logits"].movedim(-1, 1)
+    return functional.cross_entropy(output, target)
+
+
+def align_classes(output: Any, target: Any, predicts_next: bool = False) -> tuple[Tensor, Tensor] | None:
+    """Return scores of shape (n, classes, …) and labels of shape (n, …); None if the output is not of that kind.
+
+    Args:
+        predicts_next: whether position t scores the label at t + 1.
+    """
+    has_logits = isinstance(output, Mapping) and "logits" in output
+    scores = output["logits"] if has_logits else output
+    if not isinstance(scores, Tensor) or not isinstance(target, Tensor) or scores.ndim < 2:
+        return None
+    fits_last = target.shape == scores.shape[:-1] and not target.is_floating_point()
+    if fits_last and (has_logits or target.shape != scores.shape[:1] + scores.shape[2:]):
+        scores = scores.movedim(-1, 1)
+    if scores.shape[1] < 2 or target.shape != scores.shape[:1] + scores.shape[2:]:
+        return None
+    return (scores[..., :-1], target[:, 1:]) if predicts_next and target.ndim == 2 else (scores, target)
+
+
+def predicts_next_token(module: Module, inputs: Any) -> bool:
+    """Return whether a model is a causal language model of Hugging Face, which shifts the labels that it is given."""
+    can_generate: Any = getattr(module, "can_generate", None)
+    is_causal = callable(can_generate) and can_generate() and not getattr(module.config, "is_encoder_decoder", False)
+    return bool(is_causal) and isinstance(inputs, Mapping) and LABELS in inputs
+
+
+def tally_rows(scores: Tensor, labels: Tensor) -> Tensor:
+    """Return, per row, how many labels were predicted correctly and how many count: shape (n, 2), float64."""
+    right = (scores.argmax(dim=1) == labels) & scores.isfinite().all(dim=1)  # of NaN, argmax is the first class
+    return torch.stack([each.reshape(len(labels), -1).sum(dim=1) for each in (right, labels != IGNORED)], 1).double()

@@ -1,0 +1,118 @@
+"""Nested inputs, outputs and targets: tensors inside dicts, tuples and lists, with the rows in front."""
+
+import inspect
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import lru_cache
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+_POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+
+
+def map_tensors(function: Callable[..., Any], first: Any, *others: Any) -> Any:
+    """Return `first` with `function` applied to each tensor and to its counterparts in `others`.
+
+    Whatever is not a tensor or a container stays as it is. A subclass of dict, such as a model output of Hugging Face,
+    keeps its class. Other mappings become dicts.
+    """
+    if isinstance(first, Tensor):
+        return function(first, *others)
+    if isinstance(first, Mapping):
+        mapped = {key: map_tensors(function, value, *(other[key] for other in others)) for key, value in first.items()}
+        return type(first)(**mapped) if isinstance(first, dict) and type(first) is not dict else mapped
+    if isinstance(first, tuple | list):
+        parts = [map_tensors(function, *each) for each in zip(first, *others, strict=True)]
+        return type(first)(*parts) if hasattr(first, "_fields") else type(first)(parts)
+    return first
+
+
+def list_leaves(value: Any) -> list[Any]:
+    """Return everything in a nested value that is not a container, in order."""
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    return [leaf for part in value for leaf in list_leaves(part)] if isinstance(value, tuple | list) else [value]
+
+
+def list_tensors(value: Any) -> list[Tensor]:
+    """Return the tensors of a nested value, in order."""
+    return [leaf for leaf in list_leaves(value) if isinstance(leaf, Tensor)]
+
+
+def count_rows(batch: Any) -> int:
+    """Return the length of a batch's first tensor."""
+    return len(list_tensors(batch)[0])
+
+
+def describe_layout(value: Any, skip: int = 0) -> Hashable:
+    """Return a key that is equal for values with the same nesting, dtypes, and shapes after `skip` dimensions."""
+    if isinstance(value, Mapping):
+        return tuple((key, describe_layout(part, skip)) for key, part in value.items())
+    if isinstance(value, tuple | list):
+        return tuple(describe_layout(part, skip) for part in value)
+    return (tuple(value.shape[skip:]), value.dtype) if hasattr(value, "dtype") else type(value).__name__
+
+
+def to_device(batch: Any, device: str | torch.device) -> Any:
+    """Return a batch on a device. An object that a task's collate() made is moved by its own to()."""
+    if not isinstance(batch, Mapping | tuple | list):
+        return batch.to(device) if hasattr(batch, "to") else batch
+    return map_tensors(lambda tensor: tensor.to(device), batch)
+
+
+def join_rows(batches: Sequence[Any], fill: int = 0) -> Any:
+    """Return batches as one. Shorter rows are padded at their ends: with `fill` if it fits the dtype, else with 0."""
+
+    def join(*tensors: Tensor) -> Tensor:
+        if tensors[0].ndim == 0:  # a mean over the batch, such as a model's own loss
+            return torch.stack(tensors).mean(dim=0)
+        widest = [max(sizes) for sizes in zip(*(each.shape[1:] for each in tensors), strict=True)]
+        value = fill if tensors[0].dtype in (torch.int32, torch.int64) else 0
+        return torch.cat([_pad(each, widest, value) for each in tensors])
+
+    return map_tensors(join, *batches)
+
+
+def select_rows(batch: Any, rows: Tensor) -> Any:
+    """Return some rows of a batch, by a mask or by indices."""
+    return map_tensors(lambda tensor: tensor[rows] if tensor.ndim else tensor, batch)
+
+
+def call_arguments(module: Module, inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments of a model's call: a dict by keyword and a tuple by position, if forward() takes them so."""
+    if isinstance(inputs, Mapping | tuple | list):
+        names, positions, any_name = _read_signature(getattr(module.forward, "__func__", module.forward))
+        if isinstance(inputs, Mapping):
+            if inputs.keys() <= names or (any_name and (positions != 1 or inputs.keys() & names)):
+                return (), dict(inputs)
+        elif 1 < len(inputs) <= positions:
+            return tuple(inputs), {}
+    return (inputs,), {}
+
+
+def call_model(module: Module, inputs: Any) -> Any:
+    """Return a model's output for a batch of inputs."""
+    args, kwargs = call_arguments(module, inputs)
+    return module(*args, **kwargs)
+
+
+@lru_cache(maxsize=32)
+def _read_signature(forward: Callable[..., Any]) -> tuple[set[str], float, bool]:
+    """Return the names of forward()'s parameters, how many it takes by position, and whether it takes any keyword."""
+    try:
+        parameters = [each for each in inspect.signature(forward).parameters.values() if each.name != "self"]
+    except (TypeError, ValueError):  # compiled code
+        return set(), 1, False
+    kinds = [each.kind for each in parameters]
+    positions = float("inf") if inspect.Parameter.VAR_POSITIONAL in kinds else sum(map(kinds.count, _POSITIONAL))
+    return {each.name for each in parameters}, positions, inspect.Parameter.VAR_KEYWORD in kinds
+
+
+def _pad(tensor: Tensor, shape: Sequence[int], value: int) -> Tensor:
+    if list(tensor.shape[1:]) == list(shape):
+        return tensor
+    padded = tensor.new_full((len(tensor), *shape), value)
+    padded[tuple(slice(size) for size in tensor.shape)] = tensor
+    return padded

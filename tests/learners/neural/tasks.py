@@ -1,0 +1,71 @@
+"""Small tasks as functions, and several rounds of one client's real training."""
+
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.checkpoints import UNSAVED
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.neural.evaluation import evaluate
+from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.learners.neural.task import task_of
+from fedbucket.learners.neural.weights import load_into
+from tests.support.settings import client_settings, federation_settings
+
+_BUDGET = {"epsilon": 8.0, "delta": 1e-5, "clip_norm": 1.0}
+PRIVACY = {
+    "none": {"mechanism": "none"},
+    "dp-sgd": {"mechanism": "dp-sgd", "sampling_probability": 0.5} | _BUDGET,
+    "example": {"mechanism": "ornstein-uhlenbeck", "unit": "example"} | _BUDGET,
+    "client": {"mechanism": "ornstein-uhlenbeck", "unit": "client"} | _BUDGET,
+}
+
+
+def study(privacy, examples=96, rounds=3, **train):
+    return federation_settings(
+        rounds=rounds,
+        quorum=1,
+        privacy=PRIVACY[privacy],
+        train={"learning_rate": 1.0} | train,
+        client=[{"id": "alder", "examples": examples}],
+    )
+
+
+def make_task(**functions):
+    return task_of(functions, "1")
+
+
+def trainer(task, settings, deployed=False):
+    random = np.random.default_rng(0)
+    own = client_settings("alder", settings)
+    return LocalTraining(own, Path(), random.standard_normal, random.random, load=lambda *_: task, tells=deployed)
+
+
+def assignment(settings, model, round_=0, is_first=False):
+    agreement, mechanism = client_settings("alder", settings).agreement[0], mechanism_of(settings, "alder")
+    return Assignment(agreement, settings, round_, model, mechanism, UNSAVED, is_first)
+
+
+def train_rounds(task, settings):
+    """Return the module after the preflight and all rounds. Only DP-SGD's own noise is added."""
+    training, model = trainer(task, settings), initial_model(task, settings)
+    training.look(settings)
+    for round_ in range(settings.rounds):
+        learned, old = training(assignment(settings, model, round_)), layout.load(model)
+        moved = {name: (old[name] + each).astype(old[name].dtype) for name, each in learned.difference.items()}
+        model = layout.dump({**old, **moved, **learned.weights}, layout.layout_of(model).metadata)
+    load_into(module := task.model(0), model)
+    return module
+
+
+def final_metrics(task, settings):
+    return evaluate(task, train_rounds(task, settings), task.data("", "test"), "cpu")
+
+
+def separable(rows=96, columns=4):
+    inputs = torch.randn(rows, columns, generator=torch.Generator().manual_seed(rows))
+    labels = (inputs[:, 0] + inputs[:, -1] > 0).long()
+    return inputs, labels
