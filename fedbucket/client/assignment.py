@@ -20,6 +20,8 @@ class Assignment:
         model: that model, a safetensors file.
         mechanism: what the client does for its privacy; None without privacy.
         saves: where training goes on from, if it was begun.
+        is_first: whether the client has not been charged for this federation yet; without privacy, whether this is
+            round 0.
     """
 
     agreement: Agreement
@@ -28,6 +30,7 @@ class Assignment:
     model: bytes
     mechanism: Mechanism | None
     saves: Saves
+    is_first: bool = False
 
 
 class Learn(Protocol):

@@ -336,15 +336,16 @@ def _answer(
     if mechanism:
         account = RoundAccount(client.settings, client.state, settings, round_, mechanism, client.entries)
     try:
+        is_first = round_ == 0
         if account:
             account.check(parent)  # before training: nothing is computed that could not be released
-            _warn_if_budget_is_short(client, settings, round_)
+            is_first = _check_first_charge(client, settings, round_)
         model = _read_model(parent, settings.name, round_, model_sha256)
         if mechanism:
             mechanism.refuse_impossible_release(layout.load(model))
         with attempting(client.state, settings.name, round_, client.time_limit):
             saves = _checkpoints(client, settings, round_, parent, model, begun)
-            learned = client.learn(Assignment(agreement, settings, round_, model, mechanism, saves))
+            learned = client.learn(Assignment(agreement, settings, round_, model, mechanism, saves, is_first))
         if not _open(client, parent, settings, round_):
             raise RoundClosed(f"round {round_} of {settings.name} closed; the update is discarded")
         masks = _masks(client, agreement, settings, round_, model)
@@ -363,12 +364,13 @@ def _answer(
     return kept
 
 
-def _warn_if_budget_is_short(client: Client, settings: FederationSettings, round_: int) -> None:
-    """Before the first charge for a federation, log a warning if the budget cannot pay for all remaining rounds."""
+def _check_first_charge(client: Client, settings: FederationSettings, round_: int) -> bool:
+    """Return whether the federation has no charge yet; if so, warn if the budget cannot pay for its other rounds."""
     genesis, charges, _ = Ledger(client.state, client.settings.dataset, client.entries).read()
     is_first = all(charge.settings_sha256 != settings.sha256 for charge in charges)
     if is_first and (shortfall := describe_shortfall(client.settings, settings, genesis, charges, round_)):
         log.warning("%s: %s", settings.name, shortfall)
+    return is_first
 
 
 def _is_left_out(client: Client, parent: Store, federation: str, round_: int) -> bool:

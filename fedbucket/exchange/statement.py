@@ -15,7 +15,10 @@ ALWAYS_OUTSIDE = (
     ("Timing", "when each client answers"),
     ("Drop-outs and withdrawals", "whether a client takes part in a round"),
     ("Rejections and their reasons", "what the parent finds wrong with an update"),
-    ("A client's refusals", "it stops on a malformed file, a failing task, or more examples than it may use"),
+    (
+        "A client's refusals",
+        "it stops on a malformed file, a failing task, dependent rows or too many examples",
+    ),
     ("Settings chosen by trial", "earlier trials on the same data that no ledger charged"),
 )
 _SHOWN = 3  # column names in a sentence

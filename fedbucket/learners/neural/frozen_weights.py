@@ -5,7 +5,8 @@ a file or from a package.
 """
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -75,6 +76,22 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
         raise TaskError(
             f"the global model has different values for {visible(others[0])}, which the task freezes: expected only "
             "the trainable weights; nothing was learned. Contact the parent's operator"
+        )
+
+
+@contextmanager
+def watch_frozen(task: Task, module: Module) -> Iterator[None]:
+    """Raise TaskError if a weight that is frozen now has another value after the context."""
+    # An embedding with max_norm rescales the rows that it looks up, in every round alike: nothing is lost.
+    rescaled = {f"{name}.weight".lstrip(".") for name, layer in module.named_modules() if getattr(layer, "max_norm", 0)}
+    before = {name: digest_of({name: tensor}) for name, tensor in frozen(module).items() if name not in rescaled}
+    yield
+    after = dict(module.named_parameters(remove_duplicate=False))
+    if changed := [name for name, old in before.items() if digest_of({name: after[name].detach()}) != old]:
+        raise TaskError(
+            f"{task.path}: training changes the frozen weight {visible(changed[0])} (requires_grad=False). Frozen "
+            "weights are not uploaded, so the change would be lost in every round: make it a buffer with "
+            "register_buffer(), or keep its layer in evaluation mode"
         )
 
 
