@@ -15,7 +15,7 @@ from fedbucket.exchange.errors import AlreadyExists, ConsentRefused, DifferentCo
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.records import Finished
 from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import ANY_SIZE, Store, exists
+from fedbucket.exchange.stores import ANY_SIZE, READ_LIMIT, Store, exists
 
 log = logging.getLogger(__name__)
 
@@ -50,17 +50,21 @@ def copy_status(member: Member, federation: str) -> None:
 
 
 def copy_ending(member: Member, finished: Finished, federation: str) -> None:
-    """Copy a study's final model, and then its ending; raises DifferentContent if the model is not the named one."""
+    """Copy a study's final model, model 0 and then its ending; raises DifferentContent if the model is another.
+
+    Only model 0 shows whether any round has changed the weights.
+    """
     parent, key = member.open_parent(federation), str(keys.Model(federation, finished.round))
     if not exists(member.state, key):
         if sha256(model := parent.read(key, limit=ANY_SIZE)) != finished.sha256:
             raise DifferentContent(f"{key} in {parent.url} does not have the SHA-256 that finished.json names")
         with suppress(AlreadyExists):
             member.state.create(key, model)
+    _copy(parent, member.state, str(keys.Model(federation, 0)), ANY_SIZE)
     _copy(parent, member.state, str(keys.Finished(federation)))
 
 
-def _copy(source: Store, target: Store, key: str) -> None:
+def _copy(source: Store, target: Store, key: str, limit: int = READ_LIMIT) -> None:
     if not exists(target, key):
         with suppress(AlreadyExists):
-            target.create(key, source.read(key))
+            target.create(key, source.read(key, limit=limit))
