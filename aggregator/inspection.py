@@ -1,7 +1,7 @@
 """Looking at a federation from outside, without touching it: where it stands, and whether its history is true."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Literal
 
@@ -38,6 +38,20 @@ class Answer:
 
 
 @dataclass(frozen=True)
+class Standing:
+    """One client's decision on a study.
+
+    Attributes:
+        state: approved, undecided, declined, withdrawn, expired, or invalid for a damaged or wrongly signed decision.
+        code: with which it declined.
+    """
+
+    client: str
+    state: str
+    code: str | None = None
+
+
+@dataclass(frozen=True)
 class Status:
     """Where a federation stands.
 
@@ -50,6 +64,10 @@ class Status:
         last_void: with secure aggregation, why the round before was void, in words; None if it was not.
         stopping: whether a stop was requested and the final model does not exist yet.
         limited: whether it was read with a client's permissions, which hide the receipts and the other clients.
+        copied: whether it was read from a member's copies. `round` is then the last one that the member answered.
+        waiting: whether a study waits for approvals. `quorum`, `age` and `deadline` are then those of the approvals.
+        decisions: of a study's clients, as far as they can be read.
+        missing: the clients without which a study was abandoned.
     """
 
     federation: str
@@ -65,6 +83,10 @@ class Status:
     last_void: str | None
     stopping: bool = False
     limited: bool = False
+    copied: bool = False
+    waiting: bool = False
+    decisions: list[Standing] = field(default_factory=list)
+    missing: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

@@ -90,7 +90,7 @@ def public_outcome(
         models = (open_model(store, settings.name, at + 1) for at in fits or range(rounds) if at < rounds)
         return replace(outcome, fitted=any(SUM_DIGEST in model.layout.metadata for model in models))
     first, last = (open_model(store, settings.name, at) for at in (0, rounds))
-    return replace(outcome, fitted=_weights_differ(first, last))
+    return replace(outcome, fitted=weights_differ(first, last))
 
 
 def _list_answers(store: Store, federation: str, client: str) -> dict[keys.Answer, ObjectInfo]:
@@ -120,7 +120,7 @@ def _why_never_averaged(
     return "withdrawn" if last.withdrawn else f"rejected: {codes[last.round]}"
 
 
-def _weights_differ(first: WeightFile, last: WeightFile) -> bool:
+def weights_differ(first: WeightFile, last: WeightFile) -> bool:
     """Return whether two models differ in a floating-point tensor; reading stops at the first difference."""
     for tensor in last.layout.floating:
         for start in range(0, tensor.count, _CHUNK):

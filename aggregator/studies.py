@@ -83,7 +83,7 @@ def read_decisions(store: Store, settings: FederationSettings) -> Decisions:
             decisions.declined[client] = "invalid"
         elif decision.answer != "ready":
             decisions.declined[client] = decision.answer
-        elif reason := _departure_reason(store, settings.name, client):
+        elif reason := departure_reason(store, settings.name, client):
             decisions.declined[client] = reason
         else:
             decisions.ready[client] = decision
@@ -172,7 +172,8 @@ def abandon_if_blocked(store: Store, settings: FederationSettings, overdue: Sequ
             log.warning("%s: too few clients remain without %s", settings.name, ", ".join(missing))
 
 
-def _departure_reason(store: Store, federation: str, client: str) -> str | None:
+def departure_reason(store: Store, federation: str, client: str) -> str | None:
+    """Return why a client has left a study; None if it has not."""
     key = str(keys.Departure(federation, client))
     try:
         return Departure.from_bytes(store.read(key, limit=DECISION_LIMIT), key).reason

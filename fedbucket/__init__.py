@@ -86,7 +86,8 @@ def open(run: str | Path, federation: str | None = None) -> "Run":  # noqa: A001
     """Return what a run has recorded, whether it has finished or not.
 
     Args:
-        run: its folder, its name under runs/, or the URL of a parent bucket (gs://, az://, s3://, file://).
+        run: its folder, its name under runs/, a client.toml, or the URL of a parent bucket (gs://, az://, s3://,
+            file://).
         federation: which one, where a bucket holds several.
 
     Raises:

@@ -6,35 +6,79 @@ from pathlib import Path
 
 import click
 
+from fedbucket.client.studies.approvals import find_approval
+from fedbucket.client.studies.tasks import Installed, find_task
 from fedbucket.commands.results import results_table
 from fedbucket.commands.terminal import FILE, plain_errors
-from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.errors import ConsentRefused, NotFound, SettingsError
+from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import ClientSettings, read_client
-from fedbucket.exchange.stores import open_store
+from fedbucket.exchange.settings import Budget, ClientSettings, read_client
+from fedbucket.exchange.stores import Store, open_store
 from fedbucket.extras import require_extra
 from fedbucket.learners.scores import Worth, gains
 from fedbucket.operations.client_evaluation import evaluate_additive
+from fedbucket.operations.member_access import open_member
 from fedbucket.report.results import Result, metric_order
+from fedbucket.runs.client_buckets import find_federation, list_own_studies, open_federation
+from fedbucket.runs.lookup import require_newest_model
+from fedbucket.runs.watch import status_of
 
 
 @click.command(name="evaluate")
 @click.argument("client", type=FILE)
-@click.option("--federation", metavar="NAME", help="Federation name, if the client has several agreements.")
+@click.option(
+    "--federation", metavar="NAME", help="A federation or study  [default: all agreed, and all finished studies]"
+)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(client: Path, federation: str | None, as_json: bool) -> None:
     """Evaluate the global model on your held-out rows.
 
-    CLIENT is a client.toml with `parent` in every agreement. The newest global model is compared with a local-only
-    model, trained now, and with a constant prediction. Nothing is sent. The results have no noise, so keep them
-    private.
+    CLIENT is a member's client.toml, or one with `parent` in every agreement. The newest global model is compared with
+    a local-only model, trained now, and with a constant prediction. Nothing is sent. The results have no noise, so
+    keep them private.
     """
     with plain_errors():
         settings = read_client(client)
-        for agreement in settings.agreement:
-            if federation in {None, agreement.federation}:
-                found = evaluate(settings, client.resolve().parent, agreement.federation)
-                click.echo(json.dumps(found.model_dump(mode="json"), indent=2) if as_json else in_words(found))
+        names = (
+            [find_federation(settings, federation, str(client))] if federation else _list_evaluable(settings, client)
+        )
+        for name in names:
+            if consortium_of(name):
+                found = _evaluate_study(client, name)
+            else:
+                found = evaluate(settings, client.resolve().parent, name)
+            click.echo(json.dumps(found.model_dump(mode="json"), indent=2) if as_json else in_words(found))
+
+
+def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
+    """Return every agreed federation, and every study that has finished with a model; raises NotFound for none."""
+    names = [agreement.federation for agreement in settings.agreement]
+    for name in list_own_studies(settings):
+        store = open_federation(settings, name, str(path))
+        table, outcome = read_settings(store, name).table, status_of(store, name, None).outcome
+        if outcome and outcome.learned and outcome.fitted and (table is None or table.model != "statistics"):
+            names.append(name)
+    if settings.consortium and not names:
+        raise NotFound(f"no study of {settings.id} has finished with a model: `fedbucket studies` lists them")
+    return names
+
+
+def _evaluate_study(path: Path, study: str) -> Worth:
+    from fedbucket.client.studies.terms import study_settings  # needs the extra "secure"
+
+    member, folder = open_member(path), path.resolve().parent
+    store = open_federation(member.client.settings, study, str(path))
+    require_newest_model(store, study)
+    settings, approval = read_settings(store, study), find_approval(member, study)
+    if settings.study and settings.study.task_sha256 and (approval is None or approval.answer != "ready"):
+        raise ConsentRefused(f"{member.id} has not approved {study}, so its task is not run")
+    task = find_task(Installed(tasks=dict(member.list_tasks()), has_torch=True), settings)
+    guarantee = settings.guarantee  # nothing is charged, so the study's own ε can stand in for another unit's budget
+    other = guarantee and Budget(
+        unit=guarantee.unit, adjacency=guarantee.adjacency, epsilon=guarantee.epsilon, delta=guarantee.delta
+    )
+    return _evaluate_in(store, study_settings(member, settings, task, other), folder, study)
 
 
 def evaluate(settings: ClientSettings, folder: Path, federation: str) -> Worth:
@@ -48,7 +92,10 @@ def evaluate(settings: ClientSettings, folder: Path, federation: str) -> Worth:
         raise SettingsError(
             settings.id, [f"agreement on {federation}: expected one with `parent`, the parent's bucket"]
         )
-    parent = open_store(agreement.parent, settings.identity)
+    return _evaluate_in(open_store(agreement.parent, settings.identity), settings, folder, federation)
+
+
+def _evaluate_in(parent: Store, settings: ClientSettings, folder: Path, federation: str) -> Worth:
     with tempfile.TemporaryDirectory() as data:
         if read_settings(parent, federation).uses_sums:
             return evaluate_additive(settings, federation, parent, folder, Path(data))

@@ -7,6 +7,7 @@ import click
 
 from fedbucket.commands.results import table
 from fedbucket.commands.terminal import plain_errors
+from fedbucket.exchange.visible import is_visible, visible
 from fedbucket.report import compared
 from fedbucket.runs.lookup import recorded
 
@@ -14,25 +15,31 @@ from fedbucket.runs.lookup import recorded
 @click.command(name="compare")
 @click.argument("run", nargs=-1, required=True)
 @click.option(
+    "--federation", multiple=True, metavar="NAME", help="A federation or study to compare, of one RUN. Repeatable."
+)
+@click.option(
     "--page", type=click.Path(dir_okay=False, path_type=Path), help="Also write an HTML page with the curves."
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def command(run: tuple[str, ...], page: Path | None, as_json: bool) -> None:
+def command(run: tuple[str, ...], page: Path | None, as_json: bool, federation: tuple[str, ...] = ()) -> None:
     """Compare the settings, results and ε of several runs.
 
-    Each RUN is a run folder, its name under runs/, or the URL of a parent bucket that holds one federation. Gains are
-    relative to the first run.
+    Each RUN is a run folder, its name under runs/, the URL of a parent bucket, or a client.toml. To compare studies of
+    one bucket, give one RUN and name each with --federation. Gains are relative to the first run.
     """
     with plain_errors("report" if page else None):
-        names = list(dict.fromkeys(run))
+        if federation and len(run) > 1:
+            raise click.UsageError("with --federation, give one RUN: the bucket or client.toml that has them all")
+        names = list(dict.fromkeys(federation or run))
         if len(names) < 2:
-            raise click.UsageError("name two runs or more")
-        found = compared.compare({name: recorded(name) for name in names})
+            raise click.UsageError("name two runs or more, or one bucket with --federation twice")
+        found = compared.compare({name: recorded(run[0], name) if federation else recorded(name) for name in names})
         if page:
             from fedbucket.report.compared_page import render  # here and not above: it imports Jinja
 
             page.write_text(render(found), encoding="utf-8")
-        click.echo(json.dumps(found.in_json, indent=2, ensure_ascii=False) if as_json else in_words(found))
+        text = json.dumps(found.in_json, indent=2, ensure_ascii=False) if as_json else visible(in_words(found))
+        click.echo(text if is_visible(text) else json.dumps(found.in_json, indent=2))
 
 
 def in_words(found: compared.Compared) -> str:

@@ -7,13 +7,15 @@ from tempfile import TemporaryDirectory
 import click
 
 from fedbucket.commands.terminal import FEDERATION, FILE, plain_errors
+from fedbucket.exchange.keys import consortium_of
+from fedbucket.exchange.public import newest_model
 from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.visible import visible
 from fedbucket.models.files import replacing
 from fedbucket.models.site_format import list_unapplied
 from fedbucket.report.recorded import Recorded
 from fedbucket.runs import export
-from fedbucket.runs.lookup import model_file, recorded, run_path
+from fedbucket.runs.lookup import is_bucket, model_file, parent_bucket, recorded, run_path
 from fedbucket.runs.table_models import find_table_model
 
 _PAUSE = 15  # seconds between two exports of a run that goes on
@@ -35,11 +37,11 @@ def command(
 ) -> None:
     """Export a run to an experiment tracker, or its table model to ONNX.
 
-    RUN is a run folder, its name under runs/, or the URL of a parent bucket. The export has the settings, all metrics,
-    each client's spent ε and the model. Rerun it to add newer rounds.
+    RUN is a run folder, its name under runs/, the URL of a parent bucket, or a client.toml. The export has the
+    settings, all metrics, each client's spent ε and the model. Rerun it to add newer rounds.
 
-    `--to onnx` writes model.onnx, which takes the table's raw columns. RUN may then be a model file or a client.toml,
-    and --out an .onnx file.
+    `--to onnx` writes model.onnx, which takes the table's raw columns. RUN may then be a model file, and --out
+    an .onnx file.
     """
     if form == "onnx":
         if follow:
@@ -50,15 +52,24 @@ def command(
     if client:
         raise click.UsageError("--client needs --to onnx")
     with plain_errors(form if form in ("mlflow", "tensorboard") else None):
-        if out is None and "://" in run and form != "mlflow":
+        if out is None and is_bucket(run) and form != "mlflow":
             raise click.UsageError("for a bucket name the folder with --out FOLDER")
+        while follow and is_bucket(run) and _awaits_model(run, federation):
+            time.sleep(_PAUSE)
         while True:
             found = recorded(run, federation)
             where = _export(found, model_file(run, federation), form, out or _folder(run, form))
             if found.finished or not follow:
                 break
             time.sleep(_PAUSE)
+        if found.summary.get("purpose") and (warning := found.summary.get("warning")):
+            click.echo(f"warning: {warning}", err=True)
         click.echo(where)
+
+
+def _awaits_model(run: str, federation: str | None) -> bool:
+    store, name = parent_bucket(run, federation)
+    return consortium_of(name) is not None and newest_model(store, name) is None
 
 
 def _export_onnx(run: str, federation: str | None, out: str | None, client: Path | None) -> Path:

@@ -7,14 +7,15 @@ from typing import Any
 import click
 
 from fedbucket.client.ledger.forecast import forecast
-from fedbucket.client.ledger.ledger import Ledger, events_of, refuse_other_unit
-from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
+from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.commands.terminal import FILE, plain_errors, private_state
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.guarantee import in_words
 from fedbucket.exchange.settings import ClientSettings, read_client, read_federation
 from fedbucket.exchange.stores import Store
+from fedbucket.operations.balances import list_grants, read_balance
+from fedbucket.operations.member_access import open_member
 from fedbucket.runs.folder import RunFolder
 from fedbucket.runs.lookup import run_path
 
@@ -27,7 +28,8 @@ from fedbucket.runs.lookup import run_path
 def command(client: Path, run: str | None, federation: Path | None, as_json: bool) -> None:
     """Show the privacy budget spent and remaining.
 
-    CLIENT is a client.toml. With --federation, also shows the ε after one more round of that federation and at its end.
+    CLIENT is a client.toml. Budget that approved studies have reserved, and ledgers of other units, are shown too. With
+    --federation, also shows the ε after one more round of that federation and at its end.
     """
     with plain_errors():
         settings = read_client(client)
@@ -40,28 +42,29 @@ def command(client: Path, run: str | None, federation: Path | None, as_json: boo
             if as_json:
                 click.echo(json.dumps({"client": settings.id, "dataset": settings.dataset, "charges": []}, indent=2))
             return
-        found = _account(settings, state, federation)
-        click.echo(json.dumps(found, indent=2) if as_json else _account_table(found))
+        grants = list_grants(open_member(client)) if settings.consortium and not run else {}
+        payers = [settings.model_copy(update={"dataset": name, "budget": budget}) for name, budget in grants.items()]
+        first, *others = payers or [settings]
+        found = _account(first, state, federation)
+        found["other_ledgers"] = [_account(other, state, None) for other in others]
+        tables = map(_account_table, [found, *found["other_ledgers"]])
+        click.echo(json.dumps(found, indent=2) if as_json else "\n".join(tables))
 
 
 def _account(settings: ClientSettings, state: Store, federation: Path | None) -> dict[str, Any]:
-    genesis, charges, _ = Ledger(state, settings.dataset).read()
+    chain = Ledger(state, settings.dataset).chain()
     if (budget := settings.budget) is None:
         raise SettingsError(settings.id, ["budget: expected a [budget] section, which sets δ"])
-    refuse_other_unit(genesis, "the budget", budget)
+    charges = list(chain.charges.values())
     found: dict[str, Any] = {
         "client": settings.id,
-        "dataset": genesis.dataset,
-        "unit": genesis.unit,
-        "adjacency": genesis.adjacency,
-        "delta": budget.delta,
-        "epsilon_spent": epsilon(events_of(charges), budget.delta),
-        "epsilon_spent_if_masks_fail": epsilon_without_masks(events_of(charges), budget.delta),
-        "epsilon_budget": budget.epsilon,
+        **read_balance(state, settings.dataset, budget).in_json,
         "charges": [charge.model_dump(mode="json") for charge in charges],
     }
     if federation is not None:
-        found |= forecast(settings.id, read_federation(federation), genesis, charges, budget.delta)
+        planned = read_federation(federation)
+        reserved = [charge for charge in chain.reserved_charges() if charge.settings_sha256 != planned.sha256]
+        found |= forecast(settings.id, planned, chain.genesis, [*charges, *reserved], budget.delta)
     return found
 
 
@@ -74,6 +77,9 @@ def _account_table(found: dict[str, Any]) -> str:
     lines.append(f"  spent    ε = {found['epsilon_spent']:.4f} of {found['epsilon_budget']:g} granted")
     lines += _if_masks_fail(found, "epsilon_spent")
     lines += [f"           {count} round{'s' * (count > 1)} of {federation}" for federation, count in rounds.items()]
+    if reserved := found["reserved_rounds"]:
+        lines.append(f"  reserved ε = {found['epsilon_with_reservations']:.4f}, including what is spent")
+        lines += [f"           {count} round{'s' * (count > 1)} of {study}" for study, count in reserved.items()]
     if (after := found.get("epsilon_with_one_more_round")) is not None:
         lines.append(f"  one more ε = {after:.4f}: {_verdict(after, found)}")
         lines += _if_masks_fail(found, "epsilon_with_one_more_round")

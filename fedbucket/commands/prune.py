@@ -8,6 +8,7 @@ from fedbucket.commands.terminal import plain_errors
 from fedbucket.exchange.public import newest_model
 from fedbucket.exchange.stores import ObjectInfo
 from fedbucket.operations import retention
+from fedbucket.runs.client_buckets import is_client_file
 from fedbucket.runs.lookup import parent_bucket
 from fedbucket.wording import ranges, size
 
@@ -29,6 +30,8 @@ def command(parent: str, federation: str, before: int | None, keep: int | None, 
     if (before is None) == (keep is None):
         raise click.UsageError("pass either --before ROUND or --keep NUMBER to select the rounds to prune")
     with plain_errors():
+        if is_client_file(parent):
+            raise click.UsageError("PARENT: expected a parent bucket; a client runs `fedbucket client prune`")
         store, name = parent_bucket(parent, federation)
         first = before if before is not None else (newest_model(store, name) or 0) - (keep or 0)
         found = retention.removable(store, name, first)

@@ -8,7 +8,7 @@ import click
 from fedbucket.commands.terminal import plain_errors
 from fedbucket.report.assessment import describe_assessment
 from fedbucket.runs.folder import RunFolder
-from fedbucket.runs.lookup import recorded, run_path
+from fedbucket.runs.lookup import is_bucket, recorded, run_path
 
 
 @click.command(name="report")
@@ -19,11 +19,11 @@ from fedbucket.runs.lookup import recorded, run_path
 def command(run: str, federation: str | None, out: Path | None, as_json: bool) -> None:
     """Write the HTML report of a run.
 
-    RUN is a run folder, its name under runs/, or the URL of a parent bucket. A bucket's report has shared metrics and
-    the additive model's effects and evaluation, but no client's ledger.
+    RUN is a run folder, its name under runs/, the URL of a parent bucket, or a client.toml. A bucket's report has
+    shared metrics and the additive model's effects and evaluation, but no client's ledger.
     """
     with plain_errors(None if as_json else "report"):
-        if "://" not in run:
+        if not is_bucket(run):
             out = out or RunFolder(run_path(run)).report
         elif out is None and not as_json:
             raise click.UsageError("for a bucket name the page with --out FILE.html, or use --json")
@@ -33,9 +33,11 @@ def command(run: str, federation: str | None, out: Path | None, as_json: bool) -
         if as_json or out is None:
             click.echo(json.dumps({"summary": found.summary, "rounds": found.rounds}, indent=2))
         else:
-            from fedbucket.report import page  # here and not above: it imports Jinja, which --help does not need
+            from fedbucket.report import page, statistics  # they import Jinja, which --help does not need
 
-            out.write_text(page.render(found.summary, found.rounds), encoding="utf-8")
+            counts = found.summary.get("statistics")
+            html = statistics.render(counts) if counts else page.render(found.summary, found.rounds)
+            out.write_text(html, encoding="utf-8")
             for line in describe_assessment(found.summary) if found.finished else ():
                 click.echo(line, err=True)
             click.echo(out)

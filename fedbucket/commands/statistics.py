@@ -10,6 +10,7 @@ import click
 from fedbucket.commands.terminal import FILE, plain_errors
 from fedbucket.exchange.statement import SCRATCH_LEDGERS
 from fedbucket.exchange.visible import visible
+from fedbucket.report.study_statistics import describe_column
 from fedbucket.wording import count
 
 
@@ -52,7 +53,7 @@ def command(
 
 
 def _in_words(found: dict[str, Any], federation: Path | None, page: Path) -> str:
-    lines = [f"{name}: {_column(column)}" for name, column in found["columns"].items()]
+    lines = [f"{name}: {describe_column(column)}" for name, column in found["columns"].items()]
     lines += ["", f"each count has noise of ± {found['error']:.0f} (one standard deviation, by theory)"]
     if any(column.get("quantiles") for column in found["columns"].values()):
         lines.append("medians and ranges are as exact as the bins, and leave out bins that noise hides")
@@ -69,12 +70,3 @@ def _in_words(found: dict[str, Any], federation: Path | None, page: Path) -> str
     if found["learned"]:
         lines.append(f"too few rows for this noise, still learned from data: {', '.join(found['learned'])}")
     return visible("\n".join([*lines, f"look at: {page}"]))
-
-
-def _column(column: dict[str, Any]) -> str:
-    if column["kind"] == "category":
-        return ", ".join(f"{level or 'empty'} {count:.0f}" for level, count in column["counts"].items())
-    if not column["quantiles"]:
-        return "hidden by the noise"
-    low, _, median, _, high = column["quantiles"].values()
-    return f"{low} to {high} in 90 % of the rows, median {median}"

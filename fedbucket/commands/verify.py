@@ -9,13 +9,17 @@ from itertools import chain
 import click
 
 from fedbucket.aggregator import inspection
+from fedbucket.aggregator.public_view import can_read_rounds
+from fedbucket.aggregator.study_view import is_copy
 from fedbucket.commands.terminal import FEDERATION, plain_errors
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import find
+from fedbucket.exchange.errors import AccessDenied
 from fedbucket.exchange.records import Finished
 from fedbucket.exchange.stores import Store
+from fedbucket.runs.client_buckets import is_client_file
 from fedbucket.runs.folder import RunFolder
-from fedbucket.runs.lookup import parent_bucket, run_path
+from fedbucket.runs.lookup import is_bucket, parent_bucket, run_path
 
 
 @click.command(name="verify")
@@ -31,6 +35,8 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
     """
     with plain_errors():
         store, name = parent_bucket(run, federation)
+        if not can_read_rounds(store, name) or (is_client_file(run) and is_copy(store, name)):
+            raise AccessDenied(f"{name} cannot be verified from here: only the parent can read all updates and rounds/")
         verdicts = []
         for verdict in chain(inspection.verify(store, name), _other_copy(run, store, name)):
             verdicts.append(verdict)
@@ -48,7 +54,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
 def _other_copy(run: str, store: Store, federation: str) -> Iterator[inspection.Verdict]:
     """Yield a verdict if a finished run's model.safetensors, which people load, is not its last model."""
     finished = find(store, str(keys.Finished(federation)), Finished)
-    if "://" in run or finished is None or not (copy := RunFolder(run_path(run)).model).exists():
+    if is_bucket(run) or finished is None or not (copy := RunFolder(run_path(run)).model).exists():
         return
     with copy.open("rb") as file:
         if file_digest(file, "sha256").hexdigest() != finished.sha256:

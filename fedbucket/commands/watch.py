@@ -15,6 +15,7 @@ from fedbucket.commands.status import status_table
 from fedbucket.commands.terminal import FEDERATION, plain_errors
 from fedbucket.exchange.endings import AS_INTENDED
 from fedbucket.exchange.records import Metrics
+from fedbucket.operations.studies import describe_own_part
 from fedbucket.report.results import metric_order
 from fedbucket.runs.lookup import parent_bucket, recorded, run_folder
 from fedbucket.runs.watch import View, Watch
@@ -34,8 +35,9 @@ _CURVE = 40  # rounds that a curve has room for
 def command(run: str, federation: str | None, once: bool, web: bool) -> None:
     """Follow clients, metrics and ε until the run ends.
 
-    RUN is a run folder, its name under runs/, or the URL of a parent bucket. Ctrl-C exits without stopping the run.
-    Prints once if output is not a terminal. For a finished run, the exit status is that of `fedbucket run`.
+    RUN is a run folder, its name under runs/, the URL of a parent bucket, or a client.toml. Ctrl-C exits without
+    stopping the run. Prints once if output is not a terminal. For a finished run, the exit status is that of
+    `fedbucket run`.
     """
     if once and web:
         raise click.UsageError("expected --once or --web: the page is served until Ctrl-C")
@@ -49,7 +51,8 @@ def command(run: str, federation: str | None, once: bool, web: bool) -> None:
         try:
             while True:
                 view = watch.look()
-                click.echo(_FROM_THE_TOP + _fitting(view) if live else in_words(view))
+                own = describe_own_part(run, store, name)
+                click.echo(_FROM_THE_TOP + _fitting(view, own) if live else "\n".join([in_words(view), *own]))
                 if not live or view.status.finished:
                     break
                 time.sleep(pause)
@@ -97,14 +100,15 @@ def curve(values: Sequence[float]) -> str:
     return "".join(_BARS[round(steps * (value - low))] if isfinite(value) else " " for value in values)
 
 
-def _fitting(view: View) -> str:
+def _fitting(view: View, own: Sequence[str] = ()) -> str:
     """Return what fits a terminal, with long lines folded: what scrolls could not be drawn over."""
     size = get_terminal_size()
-    room = size.lines - 2
+    footer = _folded("\n".join(own), size.columns)
+    room = size.lines - 2 - len(footer)
     lines = _folded(in_words(view), size.columns)
     if len(lines) > room:
         lines = _folded(in_words(view, by_state=True), size.columns)
-    return "\n".join(lines[:room])
+    return "\n".join([*lines[:room], *footer])
 
 
 def _folded(text: str, columns: int) -> list[str]:

@@ -14,6 +14,7 @@ from fedbucket.models.effects import list_effects
 from fedbucket.models.table_model import build_model
 from fedbucket.report.lenient import names
 from fedbucket.report.results import metric_order
+from fedbucket.report.study_statistics import describe_column
 from fedbucket.wording import label, metric, significant
 
 
@@ -52,6 +53,9 @@ def evaluation_in(summary: Mapping[str, Any], field: str = "evaluation") -> Eval
 def describe_assessment(summary: Mapping[str, Any]) -> list[str]:
     """Return the evaluation and the warnings in a summary as lines; none for a model without them."""
     lines = []
+    if statistics := summary.get("statistics"):
+        lines += [" ".join(f"{name}: {describe_column(each)}".split()) for name, each in statistics["columns"].items()]
+        lines.append(f"each count has noise of ± {statistics['error']:.0f} (one standard deviation)")
     if (evaluation := evaluation_in(summary)) is not None:
         if evaluation.withheld:
             lines.append(f"no evaluation: {evaluation.withheld}")

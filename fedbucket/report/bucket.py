@@ -7,23 +7,27 @@ round's opening to its upload, waiting included. In a bucket that was copied the
 
 import json
 from collections.abc import Mapping
+from dataclasses import asdict
 from typing import Any
 
 from fedbucket import __version__
-from fedbucket.aggregator.inspection import outcome
+from fedbucket.aggregator.inspection import Status, outcome
 from fedbucket.aggregator.next_model import read_pruned, read_summary
 from fedbucket.aggregator.public_view import LIMITED, can_read_rounds, public_outcome, readable_clients
+from fedbucket.aggregator.study_view import COPIED, study_status
 from fedbucket.client.privacy.floor import noise_in_words
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import InvalidTensorFile, NotFound, Refused
 from fedbucket.exchange.public import newest_model, open_model, read_settings
 from fedbucket.exchange.records import Finished, Summary
 from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import ANY_SIZE, ObjectInfo, Store
+from fedbucket.exchange.stores import ANY_SIZE, ObjectInfo, Store, exists
 from fedbucket.exchange.weights.file import open_weights
 from fedbucket.report.assessment import assess, is_additive
+from fedbucket.report.decisions import list_exceptions
 from fedbucket.report.lines import Span, day, moved, privacy_of, round_line
 from fedbucket.report.masks import unmasking
+from fedbucket.report.study_statistics import read_statistics
 
 _Objects = Mapping[keys.Key, ObjectInfo]
 
@@ -31,34 +35,46 @@ _Objects = Mapping[keys.Key, ObjectInfo]
 def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Return what summary.json and rounds.jsonl would hold, as far as the bucket tells; raises NotFound."""
     settings = read_settings(store, federation)
-    if (newest := newest_model(store, federation)) is None:
+    study = study_status(store, settings) if settings.study else None
+    if (newest := study.round if study else newest_model(store, federation)) is None:
         raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
-    limited = not can_read_rounds(store, federation)
+    limited = study.limited if study else not can_read_rounds(store, federation)
     prefix = keys.public(federation) if limited else keys.everything(federation)
     parsed = ((keys.parse(info.key), info) for info in store.list(prefix))
     objects = {key: info for key, info in parsed if key is not None and getattr(key, "federation", None) == federation}
     rounds = [] if limited else [_line(store, settings, round_, objects) for round_ in range(newest)]
-    return _summary(store, settings, newest, objects, limited) | read_assessment(store, settings, newest), rounds
+    summary = _summary(store, settings, newest, objects, limited, study)
+    return summary | read_assessment(store, settings, newest), rounds
 
 
 def read_assessment(store: Store, settings: FederationSettings, round_: int) -> dict[str, Any]:
-    """Return what `assess` does for global model `round_`. Only an additive model is read."""
+    """Return what `assess` does for global model `round_`. Only an additive model, or statistics, are read."""
+    if settings.study and not (round_ and exists(store, str(keys.Model(settings.name, round_)))):
+        return {}
+    if (statistics := read_statistics(store, settings, round_)) is not None:
+        return {"statistics": statistics}
     if not is_additive(settings):
         return {}
     return assess(settings, store.read(str(keys.Model(settings.name, round_)), limit=ANY_SIZE))
 
 
 def _summary(
-    store: Store, settings: FederationSettings, newest: int, objects: _Objects, limited: bool
+    store: Store, settings: FederationSettings, newest: int, objects: _Objects, limited: bool, study: Status | None
 ) -> dict[str, Any]:
-    began, ended = (objects[keys.Model(settings.name, round_)].created for round_ in (0, newest))
+    has_model = keys.Model(settings.name, newest) in objects
+    dated = objects[keys.Model(settings.name, newest) if has_model else keys.Settings(settings.name)].created
+    is_timed = has_model and not (study and study.copied)  # copies have the time of the copying
+    seconds = dated - objects[keys.Model(settings.name, 0)].created if is_timed else None
     finished = None
-    if keys.Finished(settings.name) in objects:
+    if keys.Finished(settings.name) in objects and (study is None or study.finished):
         key = str(keys.Finished(settings.name))
         finished = Finished.from_bytes(store.read(key), key)
-    dimension = sum(tensor.count for tensor in open_model(store, settings.name, newest).layout.floating)
+    tensors = open_model(store, settings.name, newest).layout.floating if has_model else None
+    noise = None if tensors is None else noise_in_words(settings, sum(tensor.count for tensor in tensors))
     came_of_it: dict[str, Any] = {"limited": LIMITED} if limited else {}
-    if finished and limited:
+    if study is not None:
+        came_of_it |= _study_fields(settings, study)
+    elif finished and limited:
         readable = readable_clients(store, settings)
         came_of_it |= public_outcome(store, settings, finished.round, finished.reason, readable).in_json
     elif finished:
@@ -66,14 +82,13 @@ def _summary(
     return came_of_it | {
         "source": "parent bucket",
         "name": settings.name,
-        "date": day(ended),
+        "date": day(dated),
         "version": __version__,
         "rounds": newest,
         "planned_rounds": settings.total_rounds,
         "clients": settings.roster,
-        "privacy": privacy_of(settings)
-        | {"noise": noise_in_words(settings, dimension), "unshown_devices": _unshown(store, settings, objects)},
-        "seconds": round(ended - began, 1) if ended >= began else None,
+        "privacy": privacy_of(settings) | {"noise": noise, "unshown_devices": _unshown(store, settings, objects)},
+        "seconds": round(seconds, 1) if seconds is not None and seconds >= 0 else None,
         "metrics_shared": settings.metrics.share,
         "declared_examples": {entry.id: entry.examples for entry in settings.client},
         "settings_sha256": settings.sha256,
@@ -82,6 +97,19 @@ def _summary(
         "seed": settings.train.seed,
         "settings": settings.model_dump(mode="json"),
     }
+
+
+def _study_fields(settings: FederationSettings, study: Status) -> dict[str, Any]:
+    return (
+        (study.outcome.in_json if study.outcome else {})
+        | ({"limited": COPIED} if study.copied else {})
+        | {
+            "purpose": settings.study.purpose if settings.study else None,
+            "waiting": study.waiting,
+            "decisions": [asdict(standing) for standing in study.decisions],
+            "not_taking_part": list_exceptions(study.decisions, study.missing),
+        }
+    )
 
 
 def _unshown(store: Store, settings: FederationSettings, objects: _Objects) -> dict[str, str]:

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from statistics import fmean
 from typing import Any
 
 from fedbucket.learners.scores import Gain, gains
+from fedbucket.report.assessment import evaluation_in
 from fedbucket.report.facts import Run
 from fedbucket.report.recorded import Recorded, Spent, spent
 from fedbucket.report.results import metric_order
-from fedbucket.wording import DASH, brief, gained, label, metric, short
+from fedbucket.wording import DASH, brief, gained, label, metric, short, significant
 
 _OF_EPSILON = {"privacy.unit", "privacy.adjacency", "privacy.delta"}  # without which an ε says nothing
 _LONGEST = 24  # letters of a setting's value in a table
@@ -25,12 +26,14 @@ class Beside:
     Attributes:
         metrics: of its last model, on the test set, on the rows that clients hold back, or as clients shared them.
         gains: by metric, what it gains over the first run; empty unless both were tried on the same rows.
+        errors: the standard error of each metric, where these come from an additive model's own noised evaluation.
     """
 
     run: Run
     metrics: Mapping[str, float]
     gains: Mapping[str, Gain]
     spent: Spent | None
+    errors: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -50,7 +53,8 @@ class Compared:
         """The same for scripts."""
         found = {
             name: {
-                "rounds": len(each.run.rounds),
+                "rounds": len(each.run.rounds) or each.run.hidden_rounds,
+                "standard_errors": each.errors,
                 "finished": each.run.finished,
                 "metrics": each.metrics,
                 "gains_over_the_first": {metric: gain.model_dump() for metric, gain in each.gains.items()},
@@ -81,7 +85,11 @@ def compare(runs: Mapping[str, Recorded]) -> Compared:
 def _beside(each: Recorded, first: Recorded) -> Beside:
     run = each.run
     gained_over = {} if each is first or not _same_rows(each, first) else _gains(each, first)
-    return Beside(run, _last_metrics(each), gained_over, spent(each.summary["privacy"]))
+    metrics, errors = _last_metrics(each), {}
+    if not metrics and (evaluation := evaluation_in(each.summary)) is not None and not evaluation.withheld:
+        metrics = {name: estimate.value for name, estimate in evaluation.metrics.items()}
+        errors = {name: estimate.error for name, estimate in evaluation.metrics.items()}
+    return Beside(run, metrics, gained_over, spent(each.summary["privacy"]), errors)
 
 
 def _gains(each: Recorded, first: Recorded) -> Mapping[str, Gain]:
@@ -120,9 +128,10 @@ def results_table(found: Compared) -> list[list[str]]:
         head += [name, over] if name in some_gains else [name]
     rows = []
     for called, each in found.runs.items():
-        row = [called, str(len(each.run.rounds))]
+        row = [called, str(len(each.run.rounds) or each.run.hidden_rounds)]
         for name in found.metrics:
-            row.append(metric(name, each.metrics[name]) if name in each.metrics else DASH)
+            error = f" ± {significant(each.errors[name], 2)}" if name in each.errors else ""
+            row.append(metric(name, each.metrics[name]) + error if name in each.metrics else DASH)
             if name in some_gains:
                 row.append(gained(name, each.gains[name]) if name in each.gains else "")
         rows.append(row + (_spent(each.spent) if private else []))
@@ -145,12 +154,19 @@ def settings_table(found: Compared) -> list[list[str]]:
 def _value(value: object) -> str:
     if value is None:
         return DASH
-    return brief(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False), _LONGEST)
+    return brief(" ".join(value.split()) if isinstance(value, str) else json.dumps(value, ensure_ascii=False), _LONGEST)
 
 
 def notes(found: Compared) -> Sequence[str]:
     """Return what a reader of the figures must know."""
     said = [f"{called}: {each.run.warning}" for called, each in found.runs.items() if each.run.warning]
+    said += [
+        f"{called}: has not finished"
+        for called, each in found.runs.items()
+        if each.run.purpose and not each.run.finished
+    ]
+    if any(each.errors for each in found.runs.values()):
+        said.append("± is one standard error of a model's own evaluation on the clients' held-out rows.")
     said += [_over_seeds(found)] if set(found.settings) == {"train.seed"} and found.metrics else []
     if any(each.run.by_client and not each.run.results for each in found.runs.values()):
         said.append("Without a common test set, metrics are means over the clients' held-out rows.")

@@ -77,6 +77,7 @@ class Run:
         bucket_only: all this was read from the parent bucket, which holds no test set, baseline or private account.
         is_additive: its model is the additive one, whose effects and evaluation are inside the guarantee.
         hidden_rounds: the number of closed rounds whose records a client's permissions hide; `rounds` is then empty.
+        purpose, waiting, not_taking_part: of a study: why it is run, whether it waits for approvals, and who is out.
     """
 
     name: str
@@ -98,6 +99,9 @@ class Run:
     bucket_only: bool
     is_additive: bool = False
     hidden_rounds: int = 0
+    purpose: str | None = None
+    waiting: bool = False
+    not_taking_part: tuple[str, ...] = ()
 
     @property
     def void_rounds(self) -> list[int]:
@@ -149,6 +153,9 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
         bucket_only=summary.get("source") == "parent bucket",
         is_additive=bool(summary.get("evaluation")),
         hidden_rounds=int(number(summary.get("rounds")) or 0) if summary.get("limited") else 0,
+        purpose=text(summary.get("purpose")),
+        waiting=bool(summary.get("waiting")),
+        not_taking_part=names(summary.get("not_taking_part")),
     )
 
 

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from datetime import date
 
+from fedbucket.exchange import endings
 from fedbucket.exchange.endings import REASONS
 from fedbucket.report.facts import Run
-from fedbucket.wording import count, metric, model_label
+from fedbucket.wording import count, metric, model_label, sentence
 
 
 def ending(run: Run) -> str:
     """How the run ended, in a clause."""
     done, planned = len(run.rounds) or run.hidden_rounds, run.planned_rounds
     of = f"{done} of {planned} rounds" if planned and planned != done else count(done, "round")
+    if run.waiting:
+        return "Waiting for approvals"
+    if not done and run.finished in {"declined", "unapproved", "stopped"}:
+        return sentence(endings.ending(0, run.finished))
     if run.finished is None:
         return f"Not finished: {of} so far" if done else "Not finished: no round has closed yet"
     if run.finished == "rounds":
@@ -22,7 +27,7 @@ def ending(run: Run) -> str:
 
 def went_wrong(run: Run) -> bool:
     """Whether the run ended otherwise than agreed, or has not ended."""
-    return run.finished in {None, "void"} or run.warning is not None
+    return run.finished in {None, "void", "abandoned"} or run.warning is not None
 
 
 def made(run: Run) -> str:
@@ -45,7 +50,7 @@ def unscored(run: Run) -> str:
     if run.hidden_rounds:
         return "Per-round results are not shown: the credentials that made this page cannot read rounds/."
     if not run.rounds:
-        return "No round has closed yet."
+        return "No round was run." if run.finished else "No round has closed yet."
     if not run.trained:
         return "No round averaged an update: the last model is the first one, untrained."
     if run.results:

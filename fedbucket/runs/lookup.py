@@ -6,13 +6,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from fedbucket.aggregator.study_view import is_copy
 from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AccessDenied, RunStopped, SettingsError
+from fedbucket.exchange.errors import AccessDenied, NotFound, RunStopped, SettingsError
 from fedbucket.exchange.public import list_federations, newest_model, read_settings
-from fedbucket.exchange.stores import ANY_SIZE, PrunableStore, exists, open_store
+from fedbucket.exchange.stores import ANY_SIZE, PrunableStore, Store, exists, open_store
 from fedbucket.learners.scores import Scores, together
 from fedbucket.report.bucket import read_bucket
 from fedbucket.report.recorded import Recorded
+from fedbucket.runs.client_buckets import client_bucket, is_client_file
 from fedbucket.runs.folder import RunFolder
 from fedbucket.runs.journal import read_rounds
 
@@ -34,17 +36,24 @@ def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> 
     raise SettingsError(run, [f"{expected}: {found}; for a bucket give its URL, for a bucket in a folder file:///…"])
 
 
+def is_bucket(run: str) -> bool:
+    """Return whether `run` leads to a bucket, as a URL or a client.toml, and not to a run's folder."""
+    return "://" in run or is_client_file(run)
+
+
 def run_folder(run: str) -> RunFolder | None:
-    """Return the folder of a run as `run_path` finds it; None for the URL of a bucket."""
-    return None if "://" in run else RunFolder(run_path(run))
+    """Return the folder of a run as `run_path` finds it; None for a bucket."""
+    return None if is_bucket(run) else RunFolder(run_path(run))
 
 
 def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]:
-    """Return the parent bucket of a run's folder, or at a URL, and the name of the federation that is meant.
+    """Return the parent bucket of a run's folder, a URL or a client.toml, and the name of the federation.
 
     Raises:
         SettingsError: no such run, no such federation, or none named where the bucket holds several.
     """
+    if is_client_file(run):
+        return client_bucket(run, federation)
     if "://" not in run and not (run_path(run) / "buckets").is_dir():
         raise SettingsError(
             run,
@@ -78,7 +87,7 @@ def recorded(run: str, federation: str | None = None) -> Recorded:
     """Return what is known of a run.
 
     Args:
-        run: its folder, its name under runs/, or the URL of a parent bucket.
+        run: its folder, its name under runs/, the URL of a parent bucket, or a client.toml.
         federation: which one, where a bucket holds several.
 
     Raises:
@@ -127,8 +136,21 @@ def model_file(run: str, federation: str | None = None, round_: int | None = Non
     Args:
         round_: the number of the model; None for the newest.
     """
-    if round_ is None and "://" not in run and (model := RunFolder(run_path(run)).model).exists():
+    if round_ is None and not is_bucket(run) and (model := RunFolder(run_path(run)).model).exists():
         return model.read_bytes()
     store, name = parent_bucket(run, federation)
-    number = (newest_model(store, name) or 0) if round_ is None else round_
+    number = require_newest_model(store, name) if round_ is None else round_
     return store.read(str(keys.Model(name, number)), limit=ANY_SIZE)
+
+
+def require_newest_model(store: Store, federation: str) -> int:
+    """Return the number of the newest global model; raises NotFound, with the reason, if there is none."""
+    if (number := newest_model(store, federation)) is not None:
+        return number
+    if keys.consortium_of(federation) is None:
+        reason = "start it with `fedbucket start`"
+    elif is_copy(store, federation):
+        reason = "the function copies it when the study has ended"
+    else:
+        reason = "the study has not started. `fedbucket status` shows who has approved it"
+    raise NotFound(f"{federation} in {store.url} has no model yet: {reason}")

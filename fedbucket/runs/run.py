@@ -51,7 +51,7 @@ class Run:
     """A run as it was recorded by the time that it was opened, finished or not.
 
     Args:
-        place: its folder, its name under runs/, or the URL of a parent bucket.
+        place: its folder, its name under runs/, the URL of a parent bucket, or a client.toml.
         federation: which one, where a bucket holds several.
         tasks: the functions that it was run with, if any.
 
@@ -78,6 +78,8 @@ class Run:
     def ending(self) -> str:
         """How it ended, in words."""
         found = self.summary["finished"]
+        if self.summary.get("waiting"):
+            return "waiting for approvals"
         return (
             ending(found["round"], found["reason"])
             if found

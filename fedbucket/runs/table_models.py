@@ -9,18 +9,19 @@ import numpy as np
 
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import ConsentRefused, InvalidTensorFile, NotFound, SettingsError, TaskError
-from fedbucket.exchange.public import FINAL, newest_model, read_settings
+from fedbucket.exchange.errors import InvalidTensorFile, NotFound, TaskError
+from fedbucket.exchange.public import FINAL, read_settings
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, read_client, read_federation, validate
 from fedbucket.exchange.settings.reading import read_toml
 from fedbucket.exchange.statement import privacy_statement
-from fedbucket.exchange.stores import ANY_SIZE, Store, open_store
+from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.model_file import TableModelFile, read_model_file
 from fedbucket.models.table_model import TableModel, build_model
+from fedbucket.runs.client_buckets import find_federation, open_federation
 from fedbucket.runs.folder import RunFolder
-from fedbucket.runs.lookup import parent_bucket, run_path
+from fedbucket.runs.lookup import parent_bucket, require_newest_model, run_path
 
 _CUSTOM_TASK = 'is not a model of the built-in task "table". Load its PyTorch module with fedbucket.load(FILE, TASK)'
 
@@ -60,28 +61,17 @@ def _run_of(path: Path) -> str | None:
 
 
 def _from_client(client: ClientSettings, source: str, federation: str | None) -> TableModel:
-    agreed = [each for each in client.agreement if federation in {None, each.federation}]
-    if len(agreed) != 1:
-        names = ", ".join(each.federation for each in client.agreement) or "none"
-        raise SettingsError(source, [f"agreement: name one federation with --federation; it has {names}"])
-    (agreement,) = agreed
-    name = agreement.federation
-    if agreement.parent is None:
-        raise SettingsError(source, [f"agreement on {name}: has no `parent`; for a local run, name the run: {name}"])
-    if agreement.task not in BUILT_IN:
+    name = find_federation(client, federation, source)
+    if (agreement := client.agreement_on(name)) is not None and agreement.parent and agreement.task not in BUILT_IN:
         raise TaskError(f"{name} {_CUSTOM_TASK}")
-    store = open_store(agreement.parent, client.identity)
-    if agreement.settings_sha256 not in {None, read_settings(store, name).sha256}:
-        raise ConsentRefused(f"{name} in {store.url} does not have the settings that {source} pins in settings_sha256")
-    return read_bucket_model(store, name)
+    return read_bucket_model(open_federation(client, name, source), name)
 
 
 def read_bucket_model(store: Store, federation: str, round_: int | None = None) -> TableModel:
     """Return a global model, by default the newest. A client's permissions suffice: only the public folder is read."""
     settings, source = read_settings(store, federation), f"{federation} in {store.url}"
-    if (number := newest_model(store, federation) if round_ is None else round_) is None:
-        raise NotFound(f"{source} has no model yet: start it with `fedbucket start`")
-    if settings.table is None:
+    number = require_newest_model(store, federation) if round_ is None else round_
+    if settings.table is None or (settings.study is not None and settings.study.task_sha256):
         raise TaskError(f"{source} {_CUSTOM_TASK}")
     data = store.read(str(keys.Model(federation, number)), limit=ANY_SIZE)
     return _build(data, source, settings, settings.uses_sums or is_trained(store, settings, data))

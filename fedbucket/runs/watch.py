@@ -7,6 +7,7 @@ from math import nan
 from fedbucket.aggregator.inspection import Status, status
 from fedbucket.aggregator.next_model import read_summary
 from fedbucket.aggregator.public_view import can_read_rounds, public_status
+from fedbucket.aggregator.study_view import study_status
 from fedbucket.exchange import keys
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.records import Metrics
@@ -46,6 +47,8 @@ def status_of(store: Store, federation: str, run: RunFolder | None) -> Status:
         store: the parent bucket.
         run: the run's folder, which tells whether the last model could be measured; None where there is but the bucket.
     """
+    if keys.consortium_of(federation):
+        return study_status(store, read_settings(store, federation))
     found = status(store, federation) if can_read_rounds(store, federation) else public_status(store, federation)
     if run is None or found.outcome is None:
         return found
@@ -94,7 +97,7 @@ class Watch:
         return f"{told} of the agreed {privacy_statement(self._settings).guarantee}"
 
     def _left(self, found: Status) -> float | None:
-        if found.finished or not found.round:
+        if found.finished or found.copied or not found.round:
             return None
         first, newest = (self._store.stat(str(keys.Model(self._federation, at))) for at in (0, found.round))
         each = (newest.created - first.created) / found.round

@@ -1,0 +1,30 @@
+"""The clients' decisions on a study, in words."""
+
+from collections.abc import Sequence
+
+from fedbucket.aggregator.inspection import Standing
+from fedbucket.wording import some
+
+_STATES = {"undecided": "has not answered", "expired": "approval expired", "invalid": "sent an invalid decision"}
+
+
+def describe_standing(standing: Standing) -> str:
+    """Return a client's decision, with the code of a refusal."""
+    if standing.code not in {None, "declined"}:
+        return f"declined ({standing.code})"
+    return _STATES.get(standing.state, standing.state)
+
+
+def list_exceptions(decisions: Sequence[Standing], missing: Sequence[str] = ()) -> list[str]:
+    """Return one phrase for each way in which clients are not taking part; none if all are.
+
+    Args:
+        missing: the clients without which the study was abandoned.
+    """
+    groups: dict[str, list[str]] = {}
+    for standing in decisions:
+        if standing.state != "approved":
+            groups.setdefault(describe_standing(standing), []).append(standing.client)
+        elif standing.client in missing:
+            groups.setdefault("left or stayed away", []).append(standing.client)
+    return [f"{state}: {some(clients, most=8)}" for state, clients in groups.items()]
