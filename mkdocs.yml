@@ -61,6 +61,7 @@ nav:
           - docs/how-to/troubleshoot.md
       - Deploy:
           - docs/how-to/consortium.md
+          - docs/how-to/approve.md
           - docs/how-to/try-in-a-cloud.md
           - docs/how-to/deploy.md
           - docs/how-to/own-hardware.md

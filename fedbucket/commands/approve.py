@@ -39,6 +39,7 @@ from fedbucket.runs.client_buckets import list_own_studies, select_federation
 from fedbucket.tables.progress import show_reading
 
 _LONGEST_LIFETIME = 3650 * 86400
+_UNBROKEN = "\N{NO-BREAK SPACE}=\N{NO-BREAK SPACE}"  # keeps "ε = 4" on one line
 _WIDTH, _MARGIN = 110, 10  # columns of the review, and of its headings
 
 
@@ -187,7 +188,7 @@ def _decide(
     if decline is None:
         approval = approve_study(member, review, approver, lifetime)
     else:
-        approval = decline_study(member, review.settings, decline, approver)
+        approval = decline_study(member, review.settings, decline, approver, lifetime)
     return replace(review, approval=approval, decision=read_own_decision(member, name))
 
 
@@ -258,7 +259,8 @@ def _print_sections(sections: Mapping[str, Sequence[str]]) -> None:
     width = max(min(get_terminal_size().columns - 1, _WIDTH), 4 * _MARGIN)
     for heading, paragraphs in sections.items():
         for index, paragraph in enumerate(paragraphs):
-            text = " ".join(visible(paragraph).split())
+            text = " ".join(visible(paragraph).split()).replace(" = ", _UNBROKEN)
             first = ("" if index else heading).ljust(_MARGIN)
             rest = " " * (_MARGIN + 2)
-            click.echo(fill(text, width, initial_indent=first, subsequent_indent=rest, break_on_hyphens=False))
+            lines = fill(text, width, initial_indent=first, subsequent_indent=rest, break_on_hyphens=False)
+            click.echo(lines.replace(_UNBROKEN, " = "))

@@ -62,7 +62,9 @@ def _find_study(path: Path, client: ClientSettings, wanted: str | None) -> Feder
     studies, draft = list_own_studies(client), path.resolve().with_name("federation.toml")
     if not studies and wanted is None:
         if not draft.is_file():
-            raise SettingsError(str(path), [f"has no study yet: expected a draft in {draft}, or --federation FILE"])
+            advice = "To check against the invitation's schema, rerun `fedbucket join`"
+            problem = f"has no study yet: expected a draft in {draft}, or --federation FILE. {advice}"
+            raise SettingsError(str(path), [problem])
         return read_federation(draft)
     names = [select_federation(studies, wanted, str(path))] if wanted else studies
     stores = {name: open_federation(client, name, str(path)) for name in names}

@@ -141,7 +141,9 @@ def approve_study(member: Member, review: Review, approver: str, lifetime: int) 
     return approval
 
 
-def decline_study(member: Member, settings: FederationSettings, code: DeclineCode, approver: str) -> Approval:
+def decline_study(
+    member: Member, settings: FederationSettings, code: DeclineCode, approver: str, lifetime: int
+) -> Approval:
     """Store a refusal. The parent learns only its code."""
     now = int(member.clock())
     refusal = Approval(
@@ -151,7 +153,7 @@ def decline_study(member: Member, settings: FederationSettings, code: DeclineCod
         answer=code,
         approver=approver,
         decided_at=now,
-        expires_at=now,
+        expires_at=now + lifetime,  # once it has expired, the parent is also told of a departure
     )
     record_approval(member, settings, refusal)
     return refusal

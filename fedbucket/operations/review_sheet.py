@@ -7,7 +7,8 @@ from fedbucket.models.files import replacing
 from fedbucket.operations.review import Review
 from fedbucket.operations.review_text import describe_decision, format_time, list_sections
 
-_DENSE = 3500  # characters from which the sheet needs smaller type to fit one page
+_POINTS = {2700: 9.5, 3700: 8.5}  # the largest type that fits so many characters on A4 or Letter
+_SMALLEST_POINTS = 7.5
 
 
 def write_sheet(path: Path, review: Review, now: float) -> None:
@@ -23,7 +24,7 @@ def write_sheet(path: Path, review: Review, now: float) -> None:
         study=review.settings.name,
         client=review.client,
         sections=sections,
-        points=8 if length > _DENSE else 9.5,
+        points=next((points for most, points in _POINTS.items() if length <= most), _SMALLEST_POINTS),
         digest=review.settings.sha256,
         written=format_time(now),
         version=__version__,

@@ -8,6 +8,7 @@ from typing import Any
 
 from fedbucket.exchange.settings import FederationSettings, by_path
 from fedbucket.exchange.statement import list_subjects, privacy_statement
+from fedbucket.operations.protection import list_weakenings
 from fedbucket.operations.review import Review
 from fedbucket.wording import sentence, some
 
@@ -23,7 +24,6 @@ _DATA = {
     "unchecked": "The local data were not checked: a custom task has no schema.",
 }
 _SHOWN_ELSEWHERE = {"name", "study.members_sha256", "study.purpose"}
-_EXPOSURE = ("none", "noised", "open")
 _SHEET_NAMES, _SHEET_CHANGES, _SHEET_VALUE = 30, 6, 40  # names, changes and characters of a value that fit one page
 
 
@@ -109,7 +109,7 @@ def review_json(review: Review) -> dict[str, Any]:
         "privacy_statement": str(privacy_statement(settings)),
         "previous_study": review.previous.name if review.previous else None,
         "changes": {path: {"before": old, "after": new} for path, (old, new) in _find_changes(review).items()},
-        "weaker_protection": list(_list_weakenings(review.previous, settings)) if review.previous else [],
+        "weaker_protection": list_weakenings(review.previous, settings) if review.previous else [],
         "checks": asdict(review.checks) if review.checks else None,
         "budgets": [balance.in_json for balance in review.balances],
         "cost": payment and {"dataset": payment.dataset, "budget": payment.budget.model_dump(), **asdict(payment.cost)},
@@ -200,7 +200,7 @@ def _describe_changes(review: Review, brief: bool) -> list[str]:
     changes = [f"{path}: {show(old)} → {show(new)}" for path, (old, new) in _find_changes(review).items()]
     if previous.study and review.settings.study and previous.study.purpose != review.settings.study.purpose:
         changes.insert(0, "the purpose")
-    weaker = "; ".join(_list_weakenings(previous, review.settings))
+    weaker = "; ".join(list_weakenings(previous, review.settings))
     warnings = [f"WARNING: Weaker protection than in {previous.name}: {weaker}."] if weaker else []
     if brief or not changes:
         return [*warnings, f"Since {previous.name}: {some(changes, _SHEET_CHANGES) or 'none'}."]
@@ -218,24 +218,3 @@ def _find_changes(review: Review) -> dict[str, tuple[Any, Any]]:
         for path in paths
         if old.get(path) != new.get(path) and path not in repeats_id
     }
-
-
-def _list_weakenings(old: FederationSettings, new: FederationSettings) -> Iterator[str]:
-    if old.guarantee and not new.guarantee:
-        yield "differential privacy is off"
-    if old.guarantee and new.guarantee:
-        if (old.guarantee.unit, old.guarantee.adjacency) != (new.guarantee.unit, new.guarantee.adjacency):
-            yield "the unit or adjacency differs, so the two ε are not comparable"
-        elif new.guarantee.epsilon > old.guarantee.epsilon:
-            yield "ε is larger"
-        if new.guarantee.delta > old.guarantee.delta:
-            yield "δ is larger"
-    if old.secure_aggregation and not new.secure_aggregation:
-        yield "secure aggregation is off"
-    if old.secure_aggregation and new.secure_aggregation:
-        if new.secure_aggregation.colluding < old.secure_aggregation.colluding:
-            yield "fewer colluding clients are tolerated"
-        if new.round.quorum < old.round.quorum:
-            yield "a sum may hold fewer updates"
-    if _EXPOSURE.index(new.metrics.share) > _EXPOSURE.index(old.metrics.share):
-        yield "more metrics are shared"

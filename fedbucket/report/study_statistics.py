@@ -48,7 +48,7 @@ def read_statistics(store: Store, settings: FederationSettings, round_: int) -> 
 def describe_column(column: Mapping[str, Any]) -> str:
     """Return a column's counts, or its quantiles, as one line."""
     if column["kind"] == "category":
-        return ", ".join(f"{level or 'empty'} {count:.0f}" for level, count in column["counts"].items())
+        return ", ".join(f"{level or 'empty'} {round(count)}" for level, count in column["counts"].items())
     if not column["quantiles"]:
         return "hidden by the noise"
     low, _, median, _, high = column["quantiles"].values()

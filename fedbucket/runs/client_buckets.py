@@ -44,7 +44,8 @@ def select_federation(names: Sequence[str], wanted: str | None, source: str, how
     Args:
         how: where the user names one, for the error.
     """
-    matches = [wanted] if wanted in names else [name for name in names if wanted in (None, name.partition(".")[2])]
+    exact = [name for name in names if name == wanted]
+    matches = exact or [name for name in names if wanted in (None, name.partition(".")[2])]
     if len(matches) == 1:
         return matches[0]
     if matches:

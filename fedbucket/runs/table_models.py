@@ -73,6 +73,8 @@ def read_bucket_model(store: Store, federation: str, round_: int | None = None) 
     number = require_newest_model(store, federation) if round_ is None else round_
     if settings.table is None or (settings.study is not None and settings.study.task_sha256):
         raise TaskError(f"{source} {_CUSTOM_TASK}")
+    if settings.study is not None and settings.table.model == "statistics":
+        raise TaskError(f"{source} has descriptive statistics, not a model: `fedbucket report` shows them")
     data = store.read(str(keys.Model(federation, number)), limit=ANY_SIZE)
     return _build(data, source, settings, settings.uses_sums or is_trained(store, settings, data))
 

@@ -3,7 +3,9 @@
 import pytest
 
 from fedbucket.aggregator.studies import read_decisions
+from fedbucket.client.masking.private_key import public_line
 from fedbucket.client.studies.approvals import find_approval
+from fedbucket.client.studies.private_keys import read_masking_key
 from fedbucket.commands import approve
 from fedbucket.exchange.documents import sha256
 from tests.support.member_folders import PRIVACY, MemberFolders, read_json, run, text
@@ -152,3 +154,23 @@ def test_a_withdrawal_frees_the_reservation_and_reaches_the_parent(grove, client
     grove.sweep("birch")
     assert read_decisions(grove.bucket, settings).declined == {client: "withdrawn"}
     assert run("withdraw", grove.file(client), "first", "--yes").exit_code == 0
+
+
+def test_a_masking_key_lies_in_the_members_key_store_until_it_withdraws(tmp_path):
+    grove = MemberFolders(tmp_path, clients=("alder", "birch", "cedar"))
+    settings = grove.start(secure_aggregation={"colluding": 1})
+    assert "if masks fail" in text(grove.approve("alder"))
+    key = read_masking_key(grove.member("alder").masking_keys, settings.name)
+    assert read_decisions(grove.bucket, settings).ready["alder"].masking_key == public_line(key)
+    run("withdraw", grove.file("alder"), "--yes")
+    assert list(grove.member("alder").masking_keys.list("")) == []
+
+
+def test_a_member_can_withdraw_when_the_parent_bucket_is_unusable(grove):
+    grove.start()
+    grove.approve("alder")
+    (grove.root / "parent").rename(grove.root / "elsewhere")
+    (grove.root / "parent").write_text("")
+    done = run("withdraw", grove.file("alder"), "--yes")
+    assert (done.exit_code, grove.reservations("alder")) == (0, [])
+    assert "not been informed" in text(done)

@@ -172,3 +172,19 @@ def test_before_any_study_a_member_checks_against_the_draft(tmp_path):
     client.with_name("federation.toml").write_text(tomlkit.dumps(draft | {"client": [{"id": "x", "examples": 1}]}))
     assert read_json("check", client)["fits"]
     assert run("check", client).exit_code == 0
+
+
+def test_a_relayed_member_uses_a_trained_pytorch_model_and_is_refused_an_untrained_one(tmp_path):
+    grove = MemberFolders(tmp_path)
+    client, rows = grove.file("birch"), grove.root / "birch/rows.csv"
+    for study in ("trained", "untrained"):
+        grove.start(study, table=TABLE | {"model": "logistic"}, privacy={"mechanism": "none"}, rounds=2)
+        for member in ("alder", "birch"):
+            assert grove.approve(member, study).exit_code == 0
+    grove.sweep("birch")
+    grove.step()
+    run("stop", grove.bucket.url, "--federation", "untrained", "--yes")
+    grove.step(3)
+    for study, status in (("trained", 0), ("untrained", 1)):
+        for command in (("status", client), ("predict", client, rows), ("client", "evaluate", client)):
+            assert (run(*command, "--federation", study).exit_code > 0) == status, (study, command)

@@ -19,7 +19,8 @@ from fedbucket.exchange.consortium import MemberEntry, Members, list_member_list
 from fedbucket.exchange.settings import FederationSettings, read_client, validate
 from fedbucket.exchange.signatures import verifying_key
 from fedbucket.exchange.stores import open_store
-from fedbucket.operations.start import first_table_model
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.operations.start import first_model
 
 NAME, ID, ROWS = "grove", "1" * 64, 400
 PRIVACY = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
@@ -114,7 +115,7 @@ class MemberFolders:
             "client": [{"id": entry.id, "examples": ROWS} for entry in self.entries],
         }
         settings = validate(FederationSettings, content | sections, "test")
-        propose(self.bucket, settings, model or first_table_model(settings))
+        propose(self.bucket, settings, model or first_model(BUILT_IN["table"], settings))
         self.sweep("birch")
         return settings
 
