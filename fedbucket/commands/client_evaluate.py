@@ -74,10 +74,9 @@ def _evaluate_study(path: Path, study: str) -> Worth:
     if settings.study and settings.study.task_sha256 and (approval is None or approval.answer != "ready"):
         raise ConsentRefused(f"{member.id} has not approved {study}, so its task is not run")
     task = find_task(Installed(tasks=dict(member.list_tasks()), has_torch=True), settings)
-    guarantee = settings.guarantee  # nothing is charged, so the study's own ε can stand in for another unit's budget
-    other = guarantee and Budget(
-        unit=guarantee.unit, adjacency=guarantee.adjacency, epsilon=guarantee.epsilon, delta=guarantee.delta
-    )
+    other = None  # nothing is charged, so the study's own ε can stand in for another unit's budget
+    if (stated := settings.guarantee) is not None:
+        other = Budget(unit=stated.unit, adjacency=stated.adjacency, epsilon=stated.epsilon, delta=stated.delta)
     return _evaluate_in(store, study_settings(member, settings, task, other), folder, study)
 
 

@@ -25,10 +25,9 @@ def read_statistics(store: Store, settings: FederationSettings, round_: int) -> 
         return None
     state = layout.load(model)
     error = float(state["statistics.noise_sd"][0])
-    # The settings have published every level, so none is withheld, and no threshold needs the guarantee.
-    counting = Counting(
-        settings, table.model_copy(update={"learned": ()}), cast("Guarantee", settings.guarantee), error
-    )
+    if settings.guarantee is None:  # only the threshold for learned levels reads the guarantee
+        table = table.model_copy(update={"learned": ()})
+    counting = Counting(settings, table, cast("Guarantee", settings.guarantee), error)
     summary = read_summary(store, settings.name, round_ - 1) if can_read_rounds(store, settings.name) else None
     clients = list(summary.averaged) if summary else starting_clients(store, settings)
     return {
