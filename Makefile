@@ -47,7 +47,7 @@ lora-text: $(VENV)/examples $(TEXTS)  ## opinions in four kinds of texts, by an 
 	$(INSTALL) --quiet --editable '.[lora]'
 	$(BIN)/python -m examples.lora_text
 
-emulate: $(VENV)/dev azurite  ## the digits across emulated clouds: the parent in Google Cloud, in Azure, and with secure aggregation
+emulate: $(VENV)/dev azurite  ## the digits across emulated clouds: the parent in Google Cloud, in Azure, and with secure aggregation; a consortium
 	$(BIN)/python -m examples.emulate
 
 dev: $(VENV)/dev azurite  ## install the development environment and the cloud emulators

@@ -81,21 +81,10 @@ class Functions:
         """Start a party's functions and have its bucket and its timer wake them."""
         source = self._unpacked(cloud, who)
         environment = {**self._environment, **variables}
-        name = bucket.partition("://")[2]
-        log = self._logs / f"{who}.log"
-        if cloud == "gcp":
-            instances = _PARENTS if who == "parent" else 1
-            host = running.enter_context(gcp_function(source, "on_object", environment, log, instances))
-            timer = running.enter_context(gcp_function(source, "on_timer", environment, log))
-            self._router.subscribe(PubSub(name, host))
-            self._router.timer(timer, "/", self._timer)
-            self.processes[who] = [host, timer]
-        else:
-            settings = {"FEDBUCKET_QUEUE": _QUEUE, "FEDBUCKET_TIMER": "0 */5 * * * *"}
-            host = running.enter_context(azure_function(source, {**environment, **settings}, log))
-            self._router.subscribe(StorageQueue(name, host, _QUEUE))
-            self._router.timer(host, "/admin/functions/on_timer", self._timer)
-            self.processes[who] = [host]
+        log, instances = self._logs / f"{who}.log", _PARENTS if who == "parent" else 1
+        self.processes[who] = start_functions(
+            source, cloud, bucket, environment, log, self._router, self._timer, running, instances
+        )
 
     def _unpacked(self, cloud: Cloud, who: str) -> Path:
         """Return the folder of a function: its package, unpacked."""
@@ -119,6 +108,32 @@ class Functions:
         environment = {**self._environment, **self._placement.secrets(client)}
         process = Process(client, until_end_of_input(*program), environment, log=log)
         self.processes[client] = [running.enter_context(process)]
+
+
+def start_functions(
+    source: Path,
+    cloud: Cloud,
+    bucket: str,
+    environment: Mapping[str, str],
+    log: Path,
+    router: Router,
+    period: float,
+    running: ExitStack,
+    instances: int = 1,
+) -> list[Process]:
+    """Start the functions of an unpacked package, triggered by `bucket` and by a timer every `period` seconds."""
+    name = bucket.partition("://")[2]
+    if cloud == "gcp":
+        host = running.enter_context(gcp_function(source, "on_object", environment, log, instances))
+        timer = running.enter_context(gcp_function(source, "on_timer", environment, log))
+        router.subscribe(PubSub(name, host))
+        router.timer(timer, "/", period)
+        return [host, timer]
+    settings = {"FEDBUCKET_QUEUE": _QUEUE, "FEDBUCKET_TIMER": "0 */5 * * * *"}
+    host = running.enter_context(azure_function(source, {**environment, **settings}, log))
+    router.subscribe(StorageQueue(name, host, _QUEUE))
+    router.timer(host, "/admin/functions/on_timer", period)
+    return [host]
 
 
 def _toml(settings: Document) -> str:

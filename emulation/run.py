@@ -122,13 +122,13 @@ def _clouds(router: Router, watch: Watch) -> Iterator[Mapping[str, str]]:
         environment: dict[str, str] = {}
         for cloud in (emulation.gcs(in_gcs), emulation.azure(in_azure), emulation.s3()):
             environment |= running.enter_context(cloud)
-        running.enter_context(_in_environment(environment))
+        running.enter_context(in_environment(environment))
         yield environment
 
 
 @contextmanager
-def _in_environment(variables: Mapping[str, str]) -> Iterator[None]:
-    """The SDKs take from the environment where their stores are."""
+def in_environment(variables: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables within the context: the SDKs read their endpoints from them."""
     before = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
     try:

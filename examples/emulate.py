@@ -3,7 +3,7 @@
 Three runs: the parent in Google Cloud, the parent in Azure, and once with noise under masks, as secure aggregation has
 it. Without noise each must make the very model that a run in one process makes; with noise, one that is as good. The
 first and the last tell what secure aggregation adds to a round. A fourth run is a table study in functions without
-PyTorch (`examples.table_study`).
+PyTorch (`examples.table_study`). The last runs two studies of a consortium (`emulation.consortium`).
 """
 
 import json
@@ -31,6 +31,7 @@ def main() -> None:
     without, with_ = (median(summaries[out]["last_upload_to_model_seconds"]) for out in (PLAIN, MASKED))
     print(f"last upload to model: {without:.2f} s without secure aggregation, {with_:.2f} s with it (medians)")
     subprocess.run([sys.executable, "-m", "examples.table_study", "--out", TABLE, "--emulators", "gcp"], check=True)
+    subprocess.run([sys.executable, "-m", "emulation.consortium"], check=True)
     if any(summary["same_model_as_embedded"] is False for summary in summaries.values()):
         raise SystemExit(1)
 

@@ -1,0 +1,245 @@
+"""`python -m emulation.consortium`: two studies of one consortium, on functions that are started once.
+
+The parent and one hospital are in Google Cloud, and two hospitals are in Azure. People use the documented commands. For
+those in Azure, Cloud Storage is a local server that refuses and counts every request. The data are synthetic.
+"""
+
+import io
+import re
+import shlex
+import shutil
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, chdir, contextmanager, redirect_stdout
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from threading import Thread
+from typing import Any
+from zipfile import ZipFile
+
+import click
+import numpy as np
+import tomli_w
+
+import emulation
+from emulation.events.router import Router
+from emulation.functions import start_functions
+from emulation.hosts.process import Process
+from emulation.placement import TIME_LIMIT, Cloud
+from emulation.run import in_environment
+from emulation.stores.buckets import make_bucket
+from fedbucket.commands import main as fedbucket
+from fedbucket.commands.terminal import plain_errors
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import proposal_key
+from fedbucket.exchange.errors import RunStopped
+from fedbucket.exchange.invitations import read_invitation
+from fedbucket.exchange.records import Finished
+from fedbucket.exchange.stores import exists, open_store
+from fedbucket.operations import joining
+from fedbucket.operations.packaging import package
+
+PARENT = "gs://parent"
+MEMBERS: Mapping[str, Cloud] = {"hospital-a": "gcp", "clinic-b": "azure", "clinic-c": "azure"}
+_STORES = ("state", "inbox", "approvals", "masking_keys")
+_ROWS = 400
+_TIMER = 2.0  # seconds between two firings
+_PATIENCE = 300.0  # seconds for one step, on a busy machine
+_MARK = ".emulated-consortium"
+_DRAFT = {
+    "name": "readmission",
+    "rounds": 1,
+    "round": {"quorum": 3, "deadline": "2h"},
+    "privacy": {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0},
+    "table": {
+        "version": 2,
+        "task": "classification",
+        "target": "readmitted",
+        "model": "additive",
+        "columns": {
+            "readmitted": {"kind": "category", "levels": ["no", "yes"]},
+            "ward": {"kind": "category", "levels": ["cardiology", "surgery"]},
+        },
+    },
+    "client": [{"id": client, "examples": _ROWS} for client in MEMBERS],
+}
+
+
+@dataclass
+class Outcome:
+    """What an emulated consortium did.
+
+    Attributes:
+        endings: the result of each study.
+        refused_requests: what people in Azure asked of Cloud Storage.
+        processes: how many function hosts served both studies; none of them was restarted.
+        masking_keys_left: in all members' key buckets, after both studies.
+    """
+
+    endings: dict[str, Finished] = field(default_factory=dict)
+    refused_requests: list[str] = field(default_factory=list)
+    processes: int = 0
+    masking_keys_left: int = 0
+
+
+@dataclass(frozen=True)
+class _People:
+    """Runs each party's commands in its own folder; `no_google` replaces the access to Cloud Storage in Azure."""
+
+    root: Path
+    no_google: Mapping[str, str]
+
+    def run(self, party: str, line: str) -> str:
+        click.echo(f"{party:>10}$ fedbucket {line}")
+        own = {"XDG_STATE_HOME": str(self.root / party), **(self.no_google if MEMBERS.get(party) == "azure" else {})}
+        with chdir(self.root / party), in_environment(own), redirect_stdout(io.StringIO()) as output:
+            status = fedbucket.main(shlex.split(line), standalone_mode=False)
+        if status:
+            raise RunStopped(f"{party}: exit status {status}\n{output.getvalue()}")
+        return output.getvalue()
+
+
+def bucket_of(client: str, purpose: str) -> str:
+    """Return the URL of one of a member's buckets."""
+    start = "gs://" if MEMBERS[client] == "gcp" else f"az://{emulation.ACCOUNT}/"
+    return f"{start}{client}-{purpose.replace('_', '-')}"
+
+
+def run_consortium(out: Path) -> Outcome:
+    """Form a consortium, start its functions, and run two masked studies; raises RunStopped if one stands still."""
+    root, outcome = _prepare_folder(out.resolve()), Outcome()
+    with Router(None, dead_letters=root / "dead-letters.jsonl") as router, ExitStack() as running:
+        clouds = {
+            **running.enter_context(emulation.gcs(router.gcs_object)),
+            **running.enter_context(emulation.azure(router.blob)),
+        }
+        running.enter_context(in_environment(clouds))
+        people = _People(root, running.enter_context(_refusing_google(outcome.refused_requests)))
+        fingerprint = _form_consortium(people)
+        hosts = [host for party in ("parent", *MEMBERS) for host in _deploy(root, party, clouds, router, running)]
+        studies = {
+            "readmission": "federation.toml --purpose 'Predict readmission' --secure-aggregation",
+            "counts": "--from readmission --name counts --statistics --set privacy.epsilon=1",
+        }
+        for study, options in studies.items():
+            people.run("parent", f"start {options} --parent {PARENT} --yes")
+            outcome.endings[study] = _approve_and_wait(people, study, fingerprint)
+        outcome.processes = sum(host.ended is None for host in hosts)
+        outcome.masking_keys_left = sum(len(list(open_store(bucket_of(c, "masking_keys")).list(""))) for c in MEMBERS)
+    return outcome
+
+
+def _prepare_folder(root: Path) -> Path:
+    if (root / _MARK).exists():
+        shutil.rmtree(root)
+    elif any(root.glob("*")):
+        raise RunStopped(f"{root} holds something else: choose another folder with --out")
+    for party in ("parent", *MEMBERS):
+        (root / party).mkdir(parents=True)
+    (root / _MARK).touch()
+    return root
+
+
+def _form_consortium(people: _People) -> str:
+    """Create the buckets and settings that Terraform would, invite, join and admit; return the fingerprint."""
+    make_bucket(PARENT)
+    (people.root / "parent/federation.toml").write_text(tomli_w.dumps(_DRAFT), encoding="utf-8")
+    people.run("parent", f"invite federation.toml --name cardio --parent {PARENT} --yes")
+    invitation = read_invitation(people.root / "parent/cardio.invitation.json")
+    for seed, client in enumerate(MEMBERS):
+        for purpose in (*_STORES, "data"):
+            make_bucket(bucket_of(client, purpose))
+        open_store(bucket_of(client, "data")).create("rows.csv", _admissions(seed))
+        own = {"id": client, "data": f"{bucket_of(client, 'data')}/rows.csv", "time_limit": f"{TIME_LIMIT}s"}
+        text = tomli_w.dumps(own | {purpose: bucket_of(client, purpose) for purpose in _STORES})
+        draft = joining.Draft(people.root / client / "client.toml", text)
+        joining.add_membership(draft, invitation, relayed=True).write()
+        people.run(client, "join ../parent/cardio.invitation.json --budget 10")
+    cards = " ".join(f"../{client}/{client}.card.json" for client in MEMBERS)
+    return str(re.findall(r"fingerprint: (\S+)", people.run("parent", f"admit {cards} --parent {PARENT}"))[0])
+
+
+def _admissions(seed: int) -> bytes:
+    generator = np.random.default_rng(seed)
+    wards = generator.choice(["cardiology", "surgery"], _ROWS)
+    readmitted = np.where(generator.random(_ROWS) < np.where(wards == "cardiology", 0.7, 0.2), "yes", "no")
+    return "\n".join(["ward,readmitted", *map(",".join, zip(wards, readmitted, strict=True)), ""]).encode()
+
+
+def _deploy(root: Path, party: str, clouds: Mapping[str, str], router: Router, running: ExitStack) -> list[Process]:
+    """Unpack a party's package, start its functions, and subscribe them."""
+    cloud, folder = MEMBERS.get(party, "gcp"), root / party
+    if party == "parent":
+        bucket, variables = PARENT, {"FEDBUCKET_PARENT": f'bucket = "{PARENT}"\ntime_limit = "{TIME_LIMIT}s"\n'}
+    else:
+        bucket, variables = bucket_of(party, "inbox"), {"FEDBUCKET_CLIENT": (folder / "client.toml").read_text("utf-8")}
+    with ZipFile(package(cloud, folder / "dist", [], tables=party != "parent")[-1]) as content:
+        content.extractall(folder / "function")
+    environment = {**clouds, **variables, "TMPDIR": str(folder)}
+    log = folder / "functions.log"
+    return start_functions(folder / "function", cloud, bucket, environment, log, router, _TIMER, running)
+
+
+def _approve_and_wait(people: _People, study: str, fingerprint: str) -> Finished:
+    """Let each member approve its functions' copy of a study, and return the ending that they copy."""
+    name = keys.study_name("cardio", study)
+    for client in MEMBERS:
+        _wait_for(client, proposal_key(name), people.root)
+        people.run(client, f"approve client.toml {study} --yes --fingerprint {fingerprint}")
+    for client in MEMBERS:
+        _wait_for(client, str(keys.Closed(name)), people.root)
+    key = str(keys.Finished(name))
+    return Finished.from_bytes(open_store(bucket_of("clinic-b", "state")).read(key), key)
+
+
+def _wait_for(client: str, key: str, root: Path) -> None:
+    state, deadline = open_store(bucket_of(client, "state")), time.monotonic() + _PATIENCE
+    while not exists(state, key):
+        if time.monotonic() > deadline:
+            raise RunStopped(f"{key} did not appear in {state.url}: see {root}/*/functions.log")
+        time.sleep(0.3)
+
+
+@contextmanager
+def _refusing_google(requests: list[str]) -> Iterator[Mapping[str, str]]:
+    """Serve a Cloud Storage that answers 403 and appends each request's path; yield the variables that select it."""
+
+    class Refusal(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            requests.append(self.path)
+            self.send_error(403)
+
+        do_POST = do_PUT = do_DELETE = do_GET  # noqa: N815 - the names that http.server calls
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    with HTTPServer(("127.0.0.1", 0), Refusal) as server:
+        Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield {"STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{server.server_port}"}
+        finally:
+            server.shutdown()
+
+
+@click.command()
+@click.option("--out", type=click.Path(file_okay=False, path_type=Path), default=Path("runs/emulate-consortium"))
+def main(out: Path) -> None:
+    """Run two studies of a consortium across emulated clouds."""
+    with plain_errors():
+        outcome = run_consortium(out)
+    for study, finished in outcome.endings.items():
+        click.echo(f"{study}: final model {finished.round}, reason: {finished.reason}")
+    click.echo(
+        f"{outcome.processes} function processes served both studies without a restart. Approvers in Azure sent "
+        f"{len(outcome.refused_requests)} requests to the parent's cloud. "
+        f"Masking keys left: {outcome.masking_keys_left}."
+    )
+    is_complete = all(finished.reason == "rounds" for finished in outcome.endings.values())
+    if not is_complete or outcome.refused_requests or outcome.masking_keys_left:
+        raise SystemExit(1)
+
+
+if __name__ == "__main__":
+    main()
