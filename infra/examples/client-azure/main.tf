@@ -46,7 +46,7 @@ variable "subscription_id" {
 }
 
 variable "name" {
-  description = "Name of the storage account and the function app, unique in the world."
+  description = "Name of the storage account and the function app, globally unique."
   type        = string
 }
 
@@ -99,7 +99,7 @@ variable "approvers" {
 }
 
 variable "alert_emails" {
-  description = "Who is told when a person should look."
+  description = "Recipients of alerts."
   type        = set(string)
   default     = []
 }
@@ -111,7 +111,7 @@ variable "operators" {
 }
 
 variable "allow_destroy" {
-  description = "Whether `terraform destroy`, or another name or location, deletes the private state, the privacy account in it."
+  description = "Whether `terraform destroy`, or another name or location, deletes the private state, including the privacy ledger."
   type        = bool
   default     = false
 }

@@ -77,7 +77,7 @@ variable "approvers" {
 }
 
 variable "alert_emails" {
-  description = "Who is told when a person should look."
+  description = "Recipients of alerts."
   type        = set(string)
   default     = []
 }
@@ -100,7 +100,7 @@ locals {
 }
 
 variable "allow_destroy" {
-  description = "Whether `terraform destroy` deletes the private state, the privacy account in it."
+  description = "Whether `terraform destroy` deletes the private state, including the privacy ledger."
   type        = bool
   default     = false
 }

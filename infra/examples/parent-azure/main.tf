@@ -46,7 +46,7 @@ variable "subscription_id" {
 }
 
 variable "name" {
-  description = "Name of the storage account and the function app, unique in the world."
+  description = "Name of the storage account and the function app, globally unique."
   type        = string
 }
 
@@ -81,7 +81,7 @@ variable "cards" {
 }
 
 variable "alert_emails" {
-  description = "Who is told when a person should look."
+  description = "Recipients of alerts."
   type        = set(string)
   default     = []
 }

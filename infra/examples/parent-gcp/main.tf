@@ -59,7 +59,7 @@ variable "cards" {
 }
 
 variable "alert_emails" {
-  description = "Who is told when a person should look."
+  description = "Recipients of alerts."
   type        = set(string)
   default     = []
 }

@@ -4,7 +4,7 @@ variable "project_id" {
 }
 
 variable "name" {
-  description = "Name of the bucket, unique in the world."
+  description = "Name of the bucket, globally unique."
   type        = string
   validation {
     condition     = can(regex("^[a-z0-9][a-z0-9_-]{1,61}[a-z0-9]$", var.name))
@@ -41,7 +41,7 @@ variable "retention" {
 }
 
 variable "soft_delete_days" {
-  description = "Days in which what was deleted can be restored."
+  description = "Days for which deleted objects can be restored."
   type        = number
   default     = 30
   validation {

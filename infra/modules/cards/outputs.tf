@@ -1,5 +1,5 @@
 output "cards" {
-  description = "What the cards say, by the files' names without `.json`."
+  description = "The cards' content, by file name without `.json`."
   value       = local.cards
   precondition {
     condition     = local.wrong == ""

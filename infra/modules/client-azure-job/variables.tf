@@ -24,7 +24,7 @@ variable "registry" {
 }
 
 variable "identity" {
-  description = "The client's own user-assigned identity, which has its rights."
+  description = "The client's own user-assigned identity, which has its permissions."
   type        = object({ id = string, client_id = string, principal_id = string })
 }
 
@@ -40,7 +40,7 @@ variable "secrets" {
 }
 
 variable "workspace_id" {
-  description = "The Log Analytics workspace that takes what the job says."
+  description = "The Log Analytics workspace for the job's log."
   type        = string
 }
 
@@ -51,7 +51,7 @@ variable "queue" {
 }
 
 variable "schedule" {
-  description = "When the job looks for what no ticket told it of: cron with five fields, in UTC; null for every two hours, or without tickets every half hour."
+  description = "When the job polls, besides being triggered by tickets: cron with five fields, in UTC; null for every two hours, or without tickets every half hour."
   type        = string
   default     = null
 }
@@ -75,7 +75,7 @@ variable "profile" {
 }
 
 variable "hours" {
-  description = "Hours that one try may last; training that takes longer goes on in the next."
+  description = "Hours that one try may last; training that takes longer resumes in the next."
   type        = number
   default     = 12
   validation {
@@ -85,7 +85,7 @@ variable "hours" {
 }
 
 variable "tags" {
-  description = "Tags of what can have some."
+  description = "Tags for every resource that supports them."
   type        = map(string)
   default     = {}
 }

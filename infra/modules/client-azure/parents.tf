@@ -33,7 +33,7 @@ resource "azurerm_role_assignment" "parent" {
   lifecycle {
     precondition {
       condition     = each.value.azure == null || try(each.value.azure.tenant, "") == data.azurerm_client_config.this.tenant_id
-      error_message = "The parent ${each.key} is in another Entra tenant: Azure gives rights to managed identities of its own tenant only. Leave out the inbox, or take part with a parent in GCP."
+      error_message = "The parent ${each.key} is in another Entra tenant: Azure grants roles to managed identities of its own tenant only. Leave out the inbox, or take part with a parent in GCP."
     }
   }
 }

@@ -1,5 +1,5 @@
 variable "name" {
-  description = "Name of the storage account and of the function app, unique in the world; begins the name of everything here."
+  description = "Name of the storage account and of the function app, globally unique; also the prefix of all resource names."
   type        = string
   validation {
     condition     = can(regex("^[a-z][a-z0-9]{3,19}$", var.name))
@@ -93,7 +93,7 @@ variable "secrets" {
 }
 
 variable "inbox" {
-  description = "Whether there is a container for tickets, in which the parent may create and read under inbox/. Without it the parent has no right here at all, and the timer looks for new models. A federation that began with an inbox needs it to its end."
+  description = "Whether there is a container for tickets, in which the parent may create and read under inbox/. Without it the parent has no permission here, and the timer polls for new models. A federation that started with an inbox needs it to its end."
   type        = bool
   default     = true
 }
@@ -104,12 +104,12 @@ variable "data_container_id" {
   default     = null
   validation {
     condition     = var.data_container_id == null || can(regex("^/subscriptions/[^/]+/resourceGroups/[^/]+/providers/Microsoft.Storage/storageAccounts/[^/]+/blobServices/default/containers/[^/]+$", var.data_container_id))
-    error_message = "Expected the resource id of a container, …/blobServices/default/containers/name: no right is given on a whole account."
+    error_message = "Expected the resource id of a container, …/blobServices/default/containers/name: no permission is granted on a whole account."
   }
 }
 
 variable "staged_blocks" {
-  description = "Whether objects above 5,000 MiB can be written to the private state. Azure takes these in blocks, which need `blobs/write`, and no condition can tell a new blob from one that is replaced: fedbucket never replaces one, readers pin versions, versioning keeps what was there, and `retention` refuses it; the right itself does not."
+  description = "Whether objects above 5,000 MiB can be written to the private state. Azure takes these in blocks, which need `blobs/write`, and no condition can tell a new blob from one that is replaced: fedbucket never replaces one, readers pin versions, versioning keeps what was there, and `retention` refuses it; the permission itself does not."
   type        = bool
   default     = false
 }
@@ -133,19 +133,19 @@ variable "retention" {
 }
 
 variable "soft_delete_days" {
-  description = "Days in which what was deleted can be restored."
+  description = "Days for which deleted objects can be restored."
   type        = number
   default     = 30
 }
 
 variable "allow_destroy" {
-  description = "Whether `terraform destroy`, or another name or place, deletes the private state, the privacy account in it. An account that is lost cannot be begun anew."
+  description = "Whether `terraform destroy`, or another name or place, deletes the private state, including the privacy ledger. A lost ledger cannot be recreated."
   type        = bool
   default     = false
 }
 
 variable "schedule" {
-  description = "When the timer makes what is missing: NCRONTAB, six fields, in UTC."
+  description = "Schedule of the sweep, which covers lost events: NCRONTAB, six fields, in UTC."
   type        = string
   default     = "0 */10 * * * *"
 }
@@ -176,7 +176,7 @@ variable "time_limit_seconds" {
 }
 
 variable "max_instances" {
-  description = "Instances at most."
+  description = "Maximum number of instances."
   type        = number
   default     = 40
 }
@@ -188,7 +188,7 @@ variable "system_topic" {
 }
 
 variable "alerts" {
-  description = "Whether anybody is told of anything. Alerts are most of what an idle deployment costs."
+  description = "Whether to create alerts. Alerts are most of what an idle deployment costs."
   type        = bool
   default     = true
 }
@@ -200,13 +200,13 @@ variable "study_alerts" {
 }
 
 variable "alert_emails" {
-  description = "Who is told of what a person should hear of."
+  description = "Recipients of alerts."
   type        = set(string)
   default     = []
 }
 
 variable "tags" {
-  description = "Tags of what can have some."
+  description = "Tags for every resource that supports them."
   type        = map(string)
   default     = {}
 }

@@ -19,7 +19,7 @@ variable "image" {
 }
 
 variable "service_account" {
-  description = "E-mail of the client's own identity, which has its rights."
+  description = "E-mail of the client's own identity, which has its permissions."
   type        = string
 }
 
@@ -35,7 +35,7 @@ variable "secrets" {
 }
 
 variable "schedule" {
-  description = "When the job looks for a new model: cron, in UTC."
+  description = "When the job polls for a new model: cron, in UTC."
   type        = string
   default     = "*/30 * * * *"
 }
@@ -59,7 +59,7 @@ variable "gpu" {
 }
 
 variable "hours" {
-  description = "Hours that one try may last; training that takes longer goes on in the next."
+  description = "Hours that one try may last; training that takes longer resumes in the next."
   type        = number
   default     = 12
   validation {
@@ -68,7 +68,7 @@ variable "hours" {
   }
   validation {
     condition     = !var.gpu || var.hours <= 12
-    error_message = "With a GPU Cloud Run lets a job's task run for 12 hours at most. Training that takes longer goes on in the next try."
+    error_message = "With a GPU Cloud Run lets a job's task run for 12 hours at most. Training that takes longer resumes in the next try."
   }
 }
 

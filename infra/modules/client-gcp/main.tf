@@ -10,9 +10,9 @@ locals {
     { for name, each in module.contract.study_alerts.client : name => merge(each, { pattern = null }) if var.study_alerts },
   )
   alerts = {
-    budget   = { title = "a privacy budget is spent", action = "The client withdraws from rounds that its budget cannot bear: `fedbucket privacy ledger` shows the account. Granting more is a decision on the data, not a repair." }
-    refused  = { title = "a federation is outside what was agreed", action = "Nothing was created. The log names what differs; agree to it in client.toml, or leave the federation." }
-    left_out = { title = "an update was not averaged", action = "The ticket says how the client's last round ended: rejected (with a code), absent, withdrawn or void." }
+    budget   = { title = "a privacy budget is spent", action = "The client withdraws from rounds that its budget cannot afford. `fedbucket privacy ledger` shows the charges. Only the data owner should grant more." }
+    refused  = { title = "a federation or study was refused", action = "Nothing was sent. The log names what differs from the agreement in client.toml, or from the approval." }
+    left_out = { title = "an update was not averaged", action = "The ticket reports how the client's last round ended: rejected (with a code), absent, withdrawn or void." }
   }
 }
 

@@ -24,7 +24,7 @@ variable "torch_index" {
 }
 
 variable "name" {
-  description = "Begins the name of everything here; 3 to 20 letters, digits and hyphens."
+  description = "Prefix of all resource names; 3 to 20 letters, digits and hyphens."
   type        = string
   default     = "fedbucket-client"
 }
@@ -96,7 +96,7 @@ variable "secrets" {
 }
 
 variable "inbox" {
-  description = "Whether there is a bucket for tickets, in which the parent may create and read under inbox/. Without it the parent has no right here at all, and the timer looks for new models. A federation that began with an inbox needs it to its end."
+  description = "Whether there is a bucket for tickets, in which the parent may create and read under inbox/. Without it the parent has no permission here, and the timer polls for new models. A federation that started with an inbox needs it to its end."
   type        = bool
   default     = true
 }
@@ -120,19 +120,19 @@ variable "retention" {
 }
 
 variable "soft_delete_days" {
-  description = "Days in which what was deleted can be restored."
+  description = "Days for which deleted objects can be restored."
   type        = number
   default     = 30
 }
 
 variable "allow_destroy" {
-  description = "Whether `terraform destroy` deletes the private state, the privacy account in it. An account that is lost cannot be begun anew."
+  description = "Whether `terraform destroy` deletes the private state, including the privacy ledger. A lost ledger cannot be recreated."
   type        = bool
   default     = false
 }
 
 variable "schedule" {
-  description = "When the timer makes what is missing: cron, in UTC."
+  description = "Schedule of the sweep, which covers lost events: cron, in UTC."
   type        = string
   default     = "*/10 * * * *"
 }
@@ -163,19 +163,19 @@ variable "job" {
 }
 
 variable "time_limit_seconds" {
-  description = "Seconds that a call may run which a ticket has made; a call of the timer has 1,800. Training that takes longer goes on in the next call."
+  description = "Time limit in seconds of a call that a ticket triggers; the timer's is 1,800. Longer training resumes in the next call."
   type        = number
   default     = 540
 }
 
 variable "max_instances" {
-  description = "Instances at most; null for one a federation and one more, as far as the quota of a new project goes (20 vCPUs and 40 GiB in a region)."
+  description = "Maximum number of instances; null for one per federation, two per consortium and one more, within a new project's quota (20 vCPUs and 40 GiB in a region)."
   type        = number
   default     = null
 }
 
 variable "alerts" {
-  description = "Whether anybody is told of anything. Alerts are most of what an idle deployment costs: some 10 to 35 cents a month each."
+  description = "Whether to create alerts. Alerts are most of what an idle deployment costs: 10 to 35 cents per month each."
   type        = bool
   default     = true
 }
@@ -187,13 +187,13 @@ variable "study_alerts" {
 }
 
 variable "alert_emails" {
-  description = "Who is told of what a person should hear of."
+  description = "Recipients of alerts."
   type        = set(string)
   default     = []
 }
 
 variable "labels" {
-  description = "Labels of what can have some."
+  description = "Labels for every resource that supports them."
   type        = map(string)
   default     = {}
 }

@@ -1,5 +1,5 @@
 output "folders" {
-  description = "The prefix of every right, by kind and federation: `public`, `inbox`, `updates` (of the client); and of what expires: `checkpoints`."
+  description = "The prefix of every permission, by kind and by federation or consortium: `public`, `inbox`, `updates` (of the client); and of what expires: `checkpoints`."
   value       = { public = local.public, inbox = local.inbox, updates = local.updates, checkpoints = local.checkpoints }
 }
 
@@ -30,7 +30,7 @@ output "actions" {
 }
 
 output "event_filters" {
-  description = "Event Grid filters on the subject that pass what wakes a function: `parent` in the parent's container, `client` in a client's."
+  description = "Event Grid filters on the subject for the objects that trigger a function: `parent` in the parent's container, `client` in a client's."
   value = {
     parent = { begins_with = local.subject, ends_with = "", contains = ["/models/", "/updates/", "/receipts/"] }
     client = { begins_with = local.subject, ends_with = ".json", contains = ["/inbox/"] }
@@ -38,7 +38,7 @@ output "event_filters" {
 }
 
 output "log_patterns" {
-  description = "Regular expressions (RE2) for what functions log that somebody should hear of: `rejected` and `late` the parent's, `left_out`, `budget` and `refused` a client's."
+  description = "Regular expressions (RE2) for log lines that raise an alert: `rejected` and `late` at the parent, `left_out`, `budget` and `refused` at a client."
   value = {
     rejected = ": rejected, [a-z-]+: "
     late     = ": round [0-9]+ is past its deadline"

@@ -9,9 +9,9 @@ locals {
   recent  = "ago(16m)"
   fresh   = "ingestion_time() > ${local.recent}"
   mine    = "AppRoleName == '${var.name}'"
-  poison  = { title = "an event was given up", action = "It is in the queue ${local.queue}-poison of ${local.host}. Mend what made on_object fail; the timer then makes what is missing." }
-  failing = { title = "a handler keeps failing", action = "More than three failed calls in an hour: single ones are retried and mean nothing, and a pause is no failure. The error is in AppExceptions." }
-  stuck   = { title = local.failing.title, action = "An execution of the job could not do all that is open; a pause is no failure. The error is in ContainerAppConsoleLogs. The schedule tries again." }
+  poison  = { title = "an event was dead-lettered", action = "It is in the queue ${local.queue}-poison of ${local.host}. Fix the error in on_object; the timer then catches up." }
+  failing = { title = "a handler keeps failing", action = "More than three failed calls in an hour: single failures are retried, and a pause does not count. The error is in AppExceptions." }
+  stuck   = { title = local.failing.title, action = "An execution of the job failed; a pause does not count. The error is in ContainerAppConsoleLogs. The schedule tries again." }
   # What to look through, and by which condition on a line a fault is known. A job logs as the functions do. Its outcomes
   # count, not its executions: one that was saved, to go on in the next try, ends as a failure for Azure.
   looked = var.job != null ? {
@@ -82,7 +82,7 @@ resource "azurerm_monitor_scheduled_query_rules_alert_v2" "this" {
   name                  = var.name
   resource_group_name   = var.resource_group_name
   location              = var.location
-  display_name          = "${var.name}: somebody should look"
+  display_name          = "${var.name}: needs attention"
   description           = join("\n", [for each in local.told : "${each.title}: ${each.action}"])
   scopes                = [azurerm_log_analytics_workspace.this.id]
   severity              = 2
@@ -112,7 +112,7 @@ resource "azurerm_monitor_metric_alert" "dead_letters" {
   name                = "${var.name}-dead-letters"
   resource_group_name = var.resource_group_name
   scopes              = [local.topic.id]
-  description         = "An event could not be put into the queue ${local.queue} of ${local.host} for a day; it is in the container dead-letters of ${local.dead}. The timer makes what is missing."
+  description         = "An event could not be put into the queue ${local.queue} of ${local.host} for a day; it is in the container dead-letters of ${local.dead}. The timer catches up."
   severity            = 2
   tags                = var.tags
 

@@ -14,7 +14,7 @@ output "settings" {
 }
 
 output "watched" {
-  description = "What wakes `on_object`, as it was given; null for nothing."
+  description = "What triggers `on_object`, as it was given; null for nothing."
   value       = var.watch
 }
 
@@ -24,7 +24,7 @@ output "remote_build" {
 }
 
 output "alerts" {
-  description = "Regular expressions of what is alerted on, by name; null for no alerts."
+  description = "The pattern or event of each alert, by name; null for no alerts."
   value       = var.alerts == null ? null : { for name, each in var.alerts : name => coalesce(each.event, each.pattern) }
 }
 

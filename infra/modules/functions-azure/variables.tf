@@ -1,5 +1,5 @@
 variable "name" {
-  description = "Name of the function app, unique in the world; begins the name of everything here."
+  description = "Name of the function app, globally unique; also the prefix of all resource names."
   type        = string
   validation {
     condition     = can(regex("^[a-z][a-z0-9]{3,19}$", var.name))
@@ -43,7 +43,7 @@ variable "identity" {
 }
 
 variable "asserts_to_google" {
-  description = "Whether the identity is to be believed in Google Cloud; makes the application whose audience its tokens then have."
+  description = "Whether the identity authenticates to Google Cloud; creates the application that is its tokens' audience."
   type        = bool
   default     = false
 }
@@ -55,7 +55,7 @@ variable "audience" {
 }
 
 variable "watch" {
-  description = "The storage account whose new blobs wake `on_object`, and the filters on their subjects; null for a timer only."
+  description = "The storage account whose new blobs trigger `on_object`, and the filters on their subjects; null for a timer only."
   type = object({
     account_id  = string
     begins_with = string
@@ -107,7 +107,7 @@ variable "time_limit_seconds" {
 }
 
 variable "max_instances" {
-  description = "Instances at most."
+  description = "Maximum number of instances."
   type        = number
   default     = 40
   validation {
@@ -117,13 +117,13 @@ variable "max_instances" {
 }
 
 variable "alerts" {
-  description = "What the log may say that somebody should hear of: a regular expression (RE2), a title, and what to do. null for no alerts at all, which are most of what an idle app costs."
+  description = "Alerts on log lines: a regular expression (RE2) as `pattern` or an `event_type` as `event`, a title, and what to do. null for no alerts at all, which are most of what an idle app costs."
   type        = map(object({ pattern = optional(string), event = optional(string), title = string, action = string }))
   default     = {}
 }
 
 variable "alert_emails" {
-  description = "Who is told."
+  description = "Recipients of alerts."
   type        = set(string)
   default     = []
   validation {
@@ -133,7 +133,7 @@ variable "alert_emails" {
 }
 
 variable "tags" {
-  description = "Tags of what can have some."
+  description = "Tags for every resource that supports them."
   type        = map(string)
   default     = {}
 }

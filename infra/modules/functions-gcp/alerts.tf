@@ -15,7 +15,7 @@ locals {
   # A pause is no failure. Single failures are tried again, and mean nothing.
   failing = {
     title  = "a handler keeps failing"
-    action = "One event has failed four times, the timer's sweep has failed, or a call was ended for want of memory or time. The error is in the log of ${coalesce(var.job, join(" and ", local.function_names))}."
+    action = "One event has failed four times, the timer's sweep has failed, or a call ran out of memory or time. The error is in the log of ${coalesce(var.job, join(" and ", local.function_names))}."
     # A call that Google ends says nothing itself. One that was saved, to go on, answers 503.
     filter = "((jsonPayload.outcome=\"failed\" AND (jsonPayload.attempt>=4 OR jsonPayload.step=\"sweep\")) OR textPayload=~\"Memory limit of .* exceeded\" OR httpRequest.status=504)"
     apart  = "step"
@@ -66,14 +66,14 @@ resource "google_monitoring_alert_policy" "said" {
 resource "google_monitoring_alert_policy" "given_up" {
   count                 = var.trigger == null || var.alerts == null ? 0 : 1
   project               = var.project_id
-  display_name          = "${var.name}: an event was given up"
+  display_name          = "${var.name}: an event was dead-lettered"
   combiner              = "OR"
   notification_channels = local.channels
   documentation {
-    content = "An event has failed a hundred times, and is kept for seven days in the subscription ${var.name}-objects-dead. Mend what makes ${var.name}-on-object fail; the timer then makes what is missing."
+    content = "An event has failed a hundred times, and is kept for seven days in the subscription ${var.name}-objects-dead. Fix the error in ${var.name}-on-object; the timer then catches up."
   }
   conditions {
-    display_name = "an event was given up"
+    display_name = "an event was dead-lettered"
     condition_threshold {
       filter = join(" AND ", [
         "resource.type=\"pubsub_subscription\"",

@@ -94,7 +94,7 @@ resource "google_cloudfunctions2_function" "this" {
   project     = var.project_id
   location    = var.region
   name        = "${var.name}-${replace(each.key, "_", "-")}"
-  description = each.key == "on_object" ? "Woken by new objects" : "Makes what is missing"
+  description = each.key == "on_object" ? "Triggered by new objects" : "Periodic sweep"
   labels      = var.labels
 
   build_config {
@@ -139,7 +139,7 @@ resource "google_cloud_scheduler_job" "timer" {
   project          = var.project_id
   region           = var.region
   name             = "${var.name}-timer"
-  description      = "Makes what is missing"
+  description      = "Periodic sweep"
   schedule         = var.schedule
   paused           = var.job != null
   time_zone        = "Etc/UTC"

@@ -14,12 +14,12 @@ output "build_environment" {
 }
 
 output "watched" {
-  description = "The bucket whose new objects wake `on_object`; null for none."
+  description = "The bucket whose new objects trigger `on_object`; null for none."
   value       = one(distinct([for each in google_storage_notification.this : each.bucket]))
 }
 
 output "prefixes" {
-  description = "What the keys of objects that wake `on_object` begin with."
+  description = "Key prefixes of the objects that trigger `on_object`."
   value       = local.prefixes
 }
 
@@ -44,6 +44,6 @@ output "cpu" {
 }
 
 output "alerts" {
-  description = "Regular expressions of what is alerted on, by name; null for no alerts at all."
+  description = "The pattern or event of each alert, by name; null for no alerts at all."
   value       = var.alerts == null ? null : { for name, each in var.alerts : name => coalesce(each.event, each.pattern) }
 }

@@ -9,7 +9,7 @@ variable "region" {
 }
 
 variable "name" {
-  description = "Begins the name of everything here."
+  description = "Prefix of all resource names."
   type        = string
   validation {
     condition     = can(regex("^[a-z][a-z0-9-]{1,18}[a-z0-9]$", var.name))
@@ -49,7 +49,7 @@ variable "service_account" {
 }
 
 variable "trigger" {
-  description = "The bucket whose new objects wake `on_object`, and what their keys begin with, by default anything; null for a timer only."
+  description = "The bucket whose new objects trigger `on_object`, and their key prefixes, by default all; null for a timer only."
   type        = object({ bucket = string, prefixes = optional(set(string), []) })
   default     = null
 }
@@ -107,13 +107,13 @@ variable "max_instances" {
 }
 
 variable "alerts" {
-  description = "What the log may say that somebody should hear of: a regular expression (RE2), a title, and what to do. null for no alerts at all."
+  description = "Alerts on log lines: a regular expression (RE2) as `pattern` or an `event_type` as `event`, a title, and what to do. null for no alerts at all."
   type        = map(object({ pattern = optional(string), event = optional(string), title = string, action = string }))
   default     = {}
 }
 
 variable "alert_emails" {
-  description = "Who is told."
+  description = "Recipients of alerts."
   type        = set(string)
   default     = []
   validation {
@@ -129,7 +129,7 @@ variable "job" {
 }
 
 variable "labels" {
-  description = "Labels of what can have some."
+  description = "Labels for every resource that supports them."
   type        = map(string)
   default     = {}
 }

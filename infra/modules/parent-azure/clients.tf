@@ -33,7 +33,7 @@ resource "azurerm_role_assignment" "client" {
   lifecycle {
     precondition {
       condition     = each.value.azure == null || try(each.value.azure.tenant, "") == data.azurerm_client_config.this.tenant_id
-      error_message = "${each.key} is in another Entra tenant: Azure gives rights to managed identities of its own tenant only. A parent in GCP takes clients of any tenant."
+      error_message = "${each.key} is in another Entra tenant: Azure grants roles to managed identities of its own tenant only. A parent in GCP takes clients of any tenant."
     }
   }
 }

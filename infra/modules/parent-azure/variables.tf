@@ -1,5 +1,5 @@
 variable "name" {
-  description = "Name of the storage account and of the function app, unique in the world; begins the name of everything here."
+  description = "Name of the storage account and of the function app, globally unique; also the prefix of all resource names."
   type        = string
   validation {
     condition     = can(regex("^[a-z][a-z0-9]{3,19}$", var.name))
@@ -60,7 +60,7 @@ variable "clients" {
 }
 
 variable "staged_blocks" {
-  description = "Whether objects above 5,000 MiB can be written to the parent bucket, by the clients and by the parent itself. Azure takes these in blocks, which need `blobs/write`, and no condition can tell a new blob from one that is replaced: fedbucket never replaces one, readers pin versions, versioning keeps what was there, and `retention` refuses it; the right itself does not."
+  description = "Whether objects above 5,000 MiB can be written to the parent bucket, by the clients and by the parent itself. Azure takes these in blocks, which need `blobs/write`, and no condition can tell a new blob from one that is replaced: fedbucket never replaces one, readers pin versions, versioning keeps what was there, and `retention` refuses it; the permission itself does not."
   type        = bool
   default     = false
 }
@@ -84,7 +84,7 @@ variable "retention" {
 }
 
 variable "soft_delete_days" {
-  description = "Days in which what was deleted can be restored."
+  description = "Days for which deleted objects can be restored."
   type        = number
   default     = 30
 }
@@ -102,7 +102,7 @@ variable "allow_destroy" {
 }
 
 variable "schedule" {
-  description = "When the timer makes what is missing: NCRONTAB, six fields, in UTC. A deadline is seen at the next firing."
+  description = "Schedule of the sweep, which covers lost events: NCRONTAB, six fields, in UTC. A missed deadline is noticed at the next sweep."
   type        = string
   default     = "0 */10 * * * *"
 }
@@ -120,7 +120,7 @@ variable "time_limit_seconds" {
 }
 
 variable "max_instances" {
-  description = "Instances at most."
+  description = "Maximum number of instances."
   type        = number
   default     = 40
 }
@@ -132,7 +132,7 @@ variable "system_topic" {
 }
 
 variable "alerts" {
-  description = "Whether anybody is told of anything. Alerts are most of what an idle deployment costs."
+  description = "Whether to create alerts. Alerts are most of what an idle deployment costs."
   type        = bool
   default     = true
 }
@@ -144,13 +144,13 @@ variable "study_alerts" {
 }
 
 variable "alert_emails" {
-  description = "Who is told of what a person should hear of."
+  description = "Recipients of alerts."
   type        = set(string)
   default     = []
 }
 
 variable "tags" {
-  description = "Tags of what can have some."
+  description = "Tags for every resource that supports them."
   type        = map(string)
   default     = {}
 }

@@ -9,8 +9,8 @@ locals {
     { for name, each in module.contract.study_alerts.parent : name => merge(each, { pattern = null }) if var.study_alerts },
   )
   alerts = {
-    rejected = { title = "an update was rejected", action = "A client's update was refused; the code and what was expected stand in the log and in rounds/<round>/receipts/<client>.json." }
-    late     = { title = "a round is past its deadline", action = "Too few clients have answered: `fedbucket status` says who. At twice the deadline the round is void, and the run goes on." }
+    rejected = { title = "an update was rejected", action = "The log and the client's receipt for that round give the code and what was expected." }
+    late     = { title = "a round is past its deadline", action = "Too few clients have answered: `fedbucket status` lists them. A consortium's study waits. In a stand-alone federation, the round is void at twice the deadline." }
   }
 }
 

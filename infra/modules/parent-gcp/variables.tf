@@ -18,7 +18,7 @@ variable "package" {
 }
 
 variable "name" {
-  description = "Begins the name of everything here; 3 to 20 letters, digits and hyphens."
+  description = "Prefix of all resource names; 3 to 20 letters, digits and hyphens."
   type        = string
   default     = "fedbucket-parent"
 }
@@ -73,7 +73,7 @@ variable "retention" {
 }
 
 variable "soft_delete_days" {
-  description = "Days in which what was deleted can be restored."
+  description = "Days for which deleted objects can be restored."
   type        = number
   default     = 30
 }
@@ -91,7 +91,7 @@ variable "allow_destroy" {
 }
 
 variable "schedule" {
-  description = "When the timer makes what is missing: cron, in UTC. A deadline is seen at the next firing."
+  description = "Schedule of the sweep, which covers lost events: cron, in UTC. A missed deadline is noticed at the next sweep."
   type        = string
   default     = "*/10 * * * *"
 }
@@ -109,19 +109,19 @@ variable "cpu" {
 }
 
 variable "time_limit_seconds" {
-  description = "Seconds that a call may run which an event has made; a call of the timer has 1,800."
+  description = "Time limit in seconds of a call that an event triggers; the timer's is 1,800."
   type        = number
   default     = 540
 }
 
 variable "max_instances" {
-  description = "Instances at most; null for two a client, at least 4, as far as the quota of a new project goes (20 vCPUs and 40 GiB in a region)."
+  description = "Maximum number of instances; null for two per client and at least 4, within a new project's quota (20 vCPUs and 40 GiB in a region)."
   type        = number
   default     = null
 }
 
 variable "alerts" {
-  description = "Whether anybody is told of anything. Alerts are most of what an idle deployment costs: some 10 to 35 cents a month each."
+  description = "Whether to create alerts. Alerts are most of what an idle deployment costs: 10 to 35 cents per month each."
   type        = bool
   default     = true
 }
@@ -133,13 +133,13 @@ variable "study_alerts" {
 }
 
 variable "alert_emails" {
-  description = "Who is told of what a person should hear of."
+  description = "Recipients of alerts."
   type        = set(string)
   default     = []
 }
 
 variable "labels" {
-  description = "Labels of what can have some."
+  description = "Labels for every resource that supports them."
   type        = map(string)
   default     = {}
 }

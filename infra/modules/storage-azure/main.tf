@@ -122,6 +122,6 @@ resource "terraform_data" "kept" {
 
   provisioner "local-exec" {
     when    = destroy
-    command = self.input.allowed ? "exit 0" : "echo 'The storage account ${self.input.account} is kept, with all that it holds. To delete it, apply allow_destroy = true first.' >&2; exit 1"
+    command = self.input.allowed ? "exit 0" : "echo 'The storage account ${self.input.account} was not deleted. To delete it with its data, apply allow_destroy = true first.' >&2; exit 1"
   }
 }

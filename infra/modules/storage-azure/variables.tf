@@ -1,5 +1,5 @@
 variable "name" {
-  description = "Name of the storage account, unique in the world."
+  description = "Name of the storage account, globally unique."
   type        = string
   validation {
     condition     = can(regex("^[a-z0-9]{3,24}$", var.name))
@@ -60,7 +60,7 @@ variable "retention" {
 }
 
 variable "soft_delete_days" {
-  description = "Days in which what was deleted can be restored."
+  description = "Days for which deleted objects can be restored."
   type        = number
   default     = 30
   validation {

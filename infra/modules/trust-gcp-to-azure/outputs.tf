@@ -1,5 +1,5 @@
 output "principal_id" {
-  description = "Object id of the identity: what rights are given to."
+  description = "Object id of the identity: the principal of role assignments."
   value       = azurerm_user_assigned_identity.this.principal_id
 }
 

@@ -354,7 +354,7 @@ run "one_rule_tells_everything_and_is_told_apart_by_what_it_found" {
   assert {
     condition = alltrue([for each in [
       "Message matches regex @': rejected, [a-z-]+: ', 'an update was rejected',",
-      "Message has 'MaxDequeueCount', 'an event was given up',",
+      "Message has 'MaxDequeueCount', 'an event was dead-lettered',",
       "Success == false", "Failures > 3", "'a handler keeps failing'", "AppRoleName == 'fedbucket'",
     ] : strcontains(one(azurerm_monitor_scheduled_query_rules_alert_v2.this[0].criteria).query, each)])
     error_message = "Expected what was asked for, failures and events that were given up, in the log of this app."
