@@ -63,7 +63,8 @@ class Root:
     def check_fits(self, record: Record) -> None:
         """Raise SettingsError if the folder holds anything but a root for the same cloud, side and consortium."""
         existing = self.read_record(record.side)
-        if existing is None and (any(self.folder.glob("*.tf*")) or (self.folder / _RECORD).exists()):
+        others = {path.name for path in self.folder.glob("*.tf*")} - {"backend.tf", "override.tf"}
+        if existing is None and (others or (self.folder / _RECORD).exists()):
             raise SettingsError(str(self.folder), ["holds another Terraform configuration: work in an empty folder"])
         if existing is not None and (existing.cloud, existing.consortium) != (record.cloud, record.consortium):
             problem = (

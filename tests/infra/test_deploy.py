@@ -1,13 +1,14 @@
 """The commands in docs/how-to/deploy.md need cloud accounts and are not run, but what they name must exist."""
 
 import re
+import shlex
 import tomllib
-from pathlib import Path
 
+import click
 import pytest
 
-from fedbucket.commands import COMMANDS
-from tests.infra.terraform import EXAMPLES, INFRA, blocks, text_of
+from fedbucket.commands import main
+from tests.infra.terraform import INFRA, blocks, text_of
 
 DEPLOY = (INFRA.parent / "docs" / "how-to" / "deploy.md").read_text(encoding="utf-8")
 LIBRARIES = (INFRA.parent / "deploy" / "azure-libraries.sh").read_text(encoding="utf-8")
@@ -37,17 +38,12 @@ def test_a_trial_takes_five_commands_and_three_values_at_most():
         assert 0 < len(values_in(lines)) <= 3
 
 
-def test_a_federation_of_three_is_typed_in_fifteen_minutes_each():
-    """pytest -s lists what each block takes: commands, and the values that an organisation decides."""
-    total = 0
-    for number in range(1, 6):
-        for lines in blocks_under(f"{number}[.]"):
-            commands = [line for line in lines if not re.match(r"\w+ += |END$", line)]
-            total += len(commands)
-            print(f"\nstep {number}: {len(commands)} commands", *commands, sep="\n  ")
-            print(f"{len(values_in(lines))} values", *values_in(lines), sep="\n  ")
-    print(f"\n{total} commands in all, for three organisations")
-    assert total <= 67
+def test_three_organisations_type_at_most_25_commands_and_no_terraform():
+    steps = [[line for block in blocks_under(f"{number}[.]") for line in block] for number in range(1, 6)]
+    typed = [line for step in steps for line in step]
+    assert len(typed) <= 25
+    assert not [line for line in typed if re.match(r"terraform|cat|cp|cd", line)]
+    assert [line.split()[1] for line in steps[-1]] == ["start", "approve", "approve"], "all that a further study needs"
 
 
 def test_what_is_decided_stands_in_a_file_that_every_apply_reads():
@@ -72,51 +68,19 @@ def test_every_documented_installation_supports_secure_aggregation(page: str):
         )
 
 
-def folder_of(line: str) -> Path | None:
-    return INFRA.parent / line.removeprefix("cd ") if line.startswith("cd ") else None
-
-
-def test_every_folder_is_an_example():
-    folders = [folder for folder in map(folder_of, LINES) if folder]
-    assert len(set(folders)) == 3
-    assert set(folders) <= set(EXAMPLES)
-
-
-def test_every_fedbucket_command_is_one():
-    typed = [re.findall(r"[a-z]+", line.split(" -")[0])[1:] for line in LINES if line.startswith("fedbucket ")]
+def test_every_fedbucket_command_has_the_options_that_are_typed():
+    typed = [shlex.split(line)[1:] for line in LINES if line.startswith("fedbucket ")]
     assert len(typed) >= 6
-    for words in typed:
-        assert {words[0], " ".join(words[:2])} & COMMANDS.keys(), words
-
-
-@pytest.mark.parametrize(
-    "example", sorted({folder for folder in map(folder_of, LINES) if folder}), ids=lambda each: each.name
-)
-def test_every_variable_and_output_is_there(example: Path):
-    typed = typed_in(example)
-    variables = blocks(example, "variable")
-    given = [name for line in typed for name in re.findall(r"^(\w+) += ", line)]
-    assert given
-    assert set(given) <= variables.keys()
-    assert {name for name, variable in variables.items() if "default" not in variable} <= set(given)
-    outputs = [name for line in typed for name in re.findall(r"terraform output -\w+ (\w+)", line)]
-    assert outputs
-    assert set(outputs) <= blocks(example, "output").keys()
+    for name, *arguments in typed:
+        command = main.get_command(click.Context(main), name)
+        known = {option for parameter in command.params for option in parameter.opts}
+        assert {word for word in arguments if word.startswith("--")} <= known, name
 
 
 def test_the_libraries_are_for_the_python_that_azure_runs():
     app = blocks(INFRA / "modules" / "functions-azure", "resource")["azapi_resource.app"]
     runtime = app["body"]["properties"]["functionAppConfig"]["runtime"]
     assert f"--python-version {text_of(runtime['version'])} " in LIBRARIES
-
-
-def typed_in(example: Path) -> list[str]:
-    """Return what is typed in an example's folder, from the `cd` to the next one."""
-    found, here = [], False
-    for line in LINES:
-        here = folder_of(line) == example if line.startswith("cd ") else here
-        found += [line] if here else []
-    return found
 
 
 def test_all_that_is_alerted_on_is_listed():

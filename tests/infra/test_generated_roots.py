@@ -155,6 +155,14 @@ def test_a_cancelled_apply_fails_and_writes_no_card(parties):
     assert not parties.card("lyon", "cancelled").exists()
 
 
+def test_a_backend_may_be_prepared_but_another_configuration_is_not_overwritten(parties):
+    for name, status in (("backend.tf", 0), ("main.tf", 1)):
+        (root := parties.root / name / "cloud").mkdir(parents=True)
+        (root / name).write_text("# mine\n")
+        parties.run(name, f"invite --name renal {GCP}", status)
+        assert (root / name).read_text() == "# mine\n"
+
+
 def test_settings_of_a_machine_are_not_replaced(parties):
     parties.join("basel")
     assert "without its privacy ledger" in parties.run("basel", f"join {parties.invitation} {GCP}", 1)
