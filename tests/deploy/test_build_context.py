@@ -39,6 +39,7 @@ def test_gcloud_uploads_everything_that_the_image_needs_and_nothing_else(tmp_pat
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
         (checkout / name).touch()
     for link in (name for name in tracked if (ROOT / name).is_symlink()):
+        (checkout / link).parent.mkdir(parents=True, exist_ok=True)
         (checkout / link).symlink_to((ROOT / link).readlink())
     shutil.copy(ROOT / ".gcloudignore", checkout)
     offline = {
