@@ -166,7 +166,7 @@ $(VENV)/examples: pyproject.toml constraints.txt | sound-python $(VENV)/python
 	@touch $@
 
 $(VENV)/transformers: $(VENV)/dev
-	$(INSTALL) --quiet transformers
+	$(INSTALL) --quiet transformers peft
 	@touch $@
 
 # Texts that people have rated: they are in this package's source, and not in its wheel.

@@ -24,7 +24,7 @@ _PAUSE = 15  # seconds between two exports of a run that goes on
 @click.command(name="export")
 @click.argument("run")
 @click.option(
-    "--to", "form", type=click.Choice([*export.FORMATS, "mlflow", "onnx"]), required=True, help="Output format."
+    "--to", "form", type=click.Choice([*export.FORMATS, "mlflow", "onnx", "peft"]), required=True, help="Output format."
 )
 @click.option("--out", help="A folder, or MLflow's tracking URI  [default: RUN/FORM, or what MLflow is set to]")
 @FEDERATION
@@ -32,25 +32,38 @@ _PAUSE = 15  # seconds between two exports of a run that goes on
 @click.option(
     "--client", type=FILE, help="ONNX: a client.toml whose [file] units, codes and formats the graph applies."
 )
+@click.option("--task", type=FILE, help="PEFT: the task module  [default: that of a local run]")
 def command(
-    run: str, form: str, out: str | None, federation: str | None, follow: bool, client: Path | None = None
+    run: str,
+    form: str,
+    out: str | None,
+    federation: str | None,
+    follow: bool,
+    client: Path | None = None,
+    task: Path | None = None,
 ) -> None:
-    """Export a run to an experiment tracker, or its table model to ONNX.
+    """Export a run to an experiment tracker, or its model to ONNX or PEFT.
 
     RUN is a run folder, its name under runs/, the URL of a parent bucket, or a client.toml. The export has the
     settings, all metrics, each client's spent ε and the model. Rerun it to add newer rounds.
 
     `--to onnx` writes model.onnx, which takes the table's raw columns. RUN may then be a model file, and --out
-    an .onnx file.
+    an .onnx file. `--to peft` writes the adapter of a Hugging Face model.
     """
+    if follow and form in ("onnx", "peft"):
+        raise click.UsageError(f"--follow cannot be combined with --to {form}")
+    if task and form != "peft":
+        raise click.UsageError("--task needs --to peft")
     if form == "onnx":
-        if follow:
-            raise click.UsageError("--follow cannot be combined with --to onnx")
         with plain_errors("onnx"):
             click.echo(_export_onnx(run, federation, out, client))
         return
     if client:
         raise click.UsageError("--client needs --to onnx")
+    if form == "peft":
+        with plain_errors("client"):
+            click.echo(_export_peft(run, federation, out, task))
+        return
     with plain_errors(form if form in ("mlflow", "tensorboard") else None):
         if out is None and is_bucket(run) and form != "mlflow":
             raise click.UsageError("for a bucket name the folder with --out FOLDER")
@@ -70,6 +83,27 @@ def command(
 def _awaits_model(run: str, federation: str | None) -> bool:
     store, name = parent_bucket(run, federation)
     return consortium_of(name) is not None and newest_model(store, name) is None
+
+
+def _export_peft(run: str, federation: str | None, out: str | None, task_path: Path | None) -> Path:
+    """Return the adapter's folder."""
+    from fedbucket.learners.neural.peft_adapters import OTHER_WEIGHTS, save_adapter  # these import torch
+    from fedbucket.learners.neural.task import load_task
+    from fedbucket.learners.neural.weights import load_into
+
+    is_file = not is_bucket(run) and Path(run).is_file()
+    if is_file or is_bucket(run):
+        if out is None or task_path is None:
+            raise click.UsageError("for a bucket or a model file, name the task with --task and the folder with --out")
+    elif task_path is None:
+        if not str(recorded_task := recorded(run, federation).summary.get("task")).endswith(".py"):
+            raise click.UsageError("the run has recorded no task module: name it with --task")
+        task_path = run_path(run) / str(recorded_task)
+    task, folder = load_task(task_path), Path(out) if out else run_path(run) / "peft"
+    load_into(module := task.model(0), Path(run).read_bytes() if is_file else model_file(run, federation))
+    if others := save_adapter(task, module, folder):
+        click.echo(f"{len(others)} trained tensors are no part of the adapter: they are in {OTHER_WEIGHTS}", err=True)
+    return folder
 
 
 def _export_onnx(run: str, federation: str | None, out: str | None, client: Path | None) -> Path:

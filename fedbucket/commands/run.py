@@ -12,7 +12,7 @@ from fedbucket.commands.changes import parse_change
 from fedbucket.commands.compare import in_words
 from fedbucket.commands.emulators import run_on_emulators
 from fedbucket.commands.results import results_in_words
-from fedbucket.commands.terminal import FILE, plain_errors
+from fedbucket.commands.terminal import FILE, INIT, plain_errors
 from fedbucket.exchange.settings import FederationSettings, read_federation
 from fedbucket.exchange.statement import SCRATCH_LEDGERS
 from fedbucket.extras import require_run_extra
@@ -29,7 +29,7 @@ _ANEW = "its models were in memory and are lost, and a simulation cannot resume:
 @click.command(name="run")
 @click.argument("federation", type=FILE)
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Run folder  [default: runs/NAME]")
-@click.option("--init", type=FILE, help="Initial weights (safetensors or .npz).")
+@INIT
 @click.option("--chaos", type=int, metavar="SEED", help="Inject duplicate, late and reordered events, and failures.")
 @click.option("--simulate", is_flag=True, help="Keep the buckets in memory: for studies with many small clients.")
 @click.option(

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from fedbucket.commands.changes import parse_change
-from fedbucket.commands.terminal import FILE, TASK, is_interactive, plain_errors
+from fedbucket.commands.terminal import FILE, INIT, TASK, is_interactive, plain_errors
 from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import Members, list_studies, read_members
 from fedbucket.exchange.documents import sha256
@@ -40,7 +40,7 @@ _NO_MODEL = (
     type=TASK,
     help="Task module, or `table`, to run here for the initial weights. With --init, check those against it.",
 )
-@click.option("--init", type=FILE, help="Initial weights (safetensors or .npz).")
+@INIT
 @click.option("--yes", is_flag=True, help="Publish a table's schema without asking.")
 @click.option("--purpose", metavar="TEXT", help="Propose a study to the bucket's consortium, for this purpose.")
 @click.option("--consortium", metavar="NAME", help="The consortium, if the bucket holds several.")

@@ -39,6 +39,11 @@ class TableSource(click.Path):
 
 TABLE = TableSource(exists=True, path_type=Path)
 TASK = TaskFile(exists=True, dir_okay=False, path_type=Path)
+INIT = click.option(
+    "--init",
+    type=click.Path(exists=True, path_type=Path),
+    help="Initial weights: a safetensors or .npz file, or the folder of a PEFT adapter.",
+)
 FEDERATION = click.option("--federation", metavar="NAME", help="Federation name, if the bucket holds several.")
 UNTIL = click.option(
     "--until", metavar="STUDY", help="In a consortium: exit when this study has ended, with its status."
