@@ -24,7 +24,7 @@ from fedbucket.exchange.errors import (
     SumTooLong,
     VersionMismatch,
 )
-from fedbucket.exchange.public import BASE, BEFORE, DISPUTED, FINAL, final_reason, open_model
+from fedbucket.exchange.public import BASE, BEFORE, BUFFERS, DISPUTED, FINAL, final_reason, open_model
 from fedbucket.exchange.records import Cohort, Finished, Outcome, Pruned, StoredUpdate, Summary
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import Store, exists
@@ -198,7 +198,7 @@ def _metadata(
     settings: FederationSettings, model: WeightFile, cohort: Cohort, finished: str | None, outcome: Outcome | None
 ) -> dict[str, str]:
     """Return the metadata of the model that follows `model`."""
-    kept = {BASE: base} if (base := model.layout.metadata.get(BASE)) else {}
+    kept = {name: value for name in (BASE, BUFFERS) if (value := model.layout.metadata.get(name))}
     metadata = {"federation": settings.name} | kept | {"round": str(cohort.round + 1)}
     if finished:
         metadata[FINAL] = finished

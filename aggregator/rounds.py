@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from fedbucket.aggregator.best_model import find_best
 from fedbucket.aggregator.cohort import close, discard
 from fedbucket.aggregator.gathering import for_each, gathered
 from fedbucket.aggregator.known import Known
@@ -28,6 +29,7 @@ from fedbucket.exchange.documents import find
 from fedbucket.exchange.endings import ending
 from fedbucket.exchange.errors import AlreadyExists, NotFound
 from fedbucket.exchange.public import (
+    BUFFERS,
     disputed,
     final_reason,
     is_stopped,
@@ -41,6 +43,7 @@ from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import ObjectInfo, Store, exists, put
 from fedbucket.exchange.waking.events import ObjectCreated
 from fedbucket.exchange.waking.steps import Step, Steps, take_step
+from fedbucket.exchange.weights import layout
 
 log = logging.getLogger(__name__)
 
@@ -91,7 +94,15 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> None:
         DifferentContent: the federation exists with other settings or another model 0.
     """
     put(store, str(keys.Settings(settings.name)), settings.to_bytes())
-    put(store, str(keys.Model(settings.name, 0)), model)
+    key, metadata = str(keys.Model(settings.name, 0)), layout.layout_of(model).metadata
+    if (
+        BUFFERS in metadata
+        and exists(store, key)
+        and BUFFERS not in open_model(store, settings.name, 0).layout.metadata
+    ):
+        # It was started by a version that named no buffers, and stays as it is.
+        model = layout.dump(layout.load(model), {name: metadata[name] for name in metadata.keys() - {BUFFERS}})
+    put(store, key, model)
 
 
 def request_stop(store: Store, settings: FederationSettings) -> None:
@@ -117,6 +128,8 @@ def publish(parent: Parent, federation: str, round_: int) -> None:
     model = open_model(parent.store, federation, round_)
     if final_reason(model) is not None:
         finished = finished_by(model, settings, round_, parent.known.digest(model))
+        if (best := find_best(parent.store, settings, round_)) is not None:
+            put(parent.store, str(keys.Best(settings.name)), best.to_bytes())
         _log_ending(finished)  # first: a crash may repeat the event, but cannot lose it
         put(parent.store, str(keys.Finished(settings.name)), finished.to_bytes())
         return

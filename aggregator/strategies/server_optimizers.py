@@ -13,11 +13,13 @@ one dimension more at the end: m, and v where there is one. It is kept in float3
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.aggregator.strategies.stripes import Values, in_order
+from fedbucket.exchange.public import read_buffers
 from fedbucket.exchange.settings import FedAdagrad, FedAdaptive
 from fedbucket.exchange.weights import layout
 from fedbucket.exchange.weights.file import Piece, WeightFile, read_all
@@ -57,6 +59,9 @@ class Optimizer:
         with np.errstate(over="ignore"):
             moments, direction = self.advance(self._read(pieces), mean - old)
             new = old + self.learning_rate * direction
+        if self._buffers:  # momentum would take a batch norm's variance below 0
+            is_buffer = np.repeat([piece.name in self._buffers for piece in pieces], [piece.count for piece in pieces])
+            new[is_buffer], moments[is_buffer] = mean[is_buffer], self.first
         dtype = self.model.layout.tensors[pieces[0].name].dtype  # of all of them: a stripe has one
         kept = _kept_dtype(dtype)
         return _finite(new, dtype), layout.encode(kept, _finite(moments, kept).ravel()).tobytes()
@@ -67,6 +72,10 @@ class Optimizer:
         each = self._moments
         wide = [Piece(piece.name, piece.start * each, piece.count * each) for piece in pieces]
         return read_all(self.before, wide).reshape(-1, each)
+
+    @cached_property
+    def _buffers(self) -> frozenset[str]:
+        return read_buffers(self.model)
 
     @property
     def _moments(self) -> int:

@@ -7,6 +7,7 @@ from typing import Any
 from fedbucket.exchange.endings import ending
 from fedbucket.exchange.guarantee import if_masks_fail, in_words
 from fedbucket.exchange.statement import SCRATCH_LEDGERS, list_subjects
+from fedbucket.exchange.visible import visible
 from fedbucket.report.assessment import describe_assessment
 from fedbucket.report.facts import Run, read
 from fedbucket.report.gains import gains_of, who_loses, worst_first
@@ -25,6 +26,11 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any]) -> str:
     """Return the run summary in words, what went wrong first, and where the rest is."""
     lines = [summary["warning"]] if summary.get("warning") else []
     lines.append(ending(summary["rounds"], summary["finished"]["reason"]))
+    if best := summary.get("best"):
+        lines.append(
+            f"best model: the one after round {best['round']}, with shared {visible(best['metric'])} "
+            f"{metric(best['metric'], best['value'])}: {folder.best_model}. The results below are of the last model"
+        )
     run = read(summary, read_rounds(folder.rounds))
     if run.trained or not run.rounds:  # an untrained model's figures say nothing
         if run.results:

@@ -139,6 +139,14 @@ class Stop(_Key):
 
 
 @dataclass(frozen=True, order=True)
+class Best(_Key):
+    """With early stopping: the global model that had the best shared metric."""
+
+    pattern = "{federation}/public/best.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
 class Rejection(_Key):
     """The code with which a client's update was rejected, where a client without an inbox can read it."""
 
@@ -433,6 +441,7 @@ Key = (
     | Model
     | Finished
     | Stop
+    | Best
     | Rejection
     | Ticket
     | Answer

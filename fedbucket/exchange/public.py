@@ -1,11 +1,13 @@
 """What anyone in a federation may read: its settings, its newest model, and whether it is over."""
 
-from collections.abc import Container
+import json
+from collections.abc import Container, Iterable
 from functools import lru_cache
 
 from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import list_studies, read_opening
 from fedbucket.exchange.documents import find, sha256
+from fedbucket.exchange.errors import InvalidTensorFile
 from fedbucket.exchange.records import Rejection, RejectionCode
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import Store, exists
@@ -14,6 +16,9 @@ from fedbucket.exchange.weights.layout import Alike
 
 FINAL = "final"  # metadata of the model that ends a run: the reason
 BASE = "base"  # metadata of every model whose task freezes weights that do not travel: their SHA-256
+BUFFERS = (
+    "buffers"  # metadata of every model under a server optimizer: a JSON list of the tensors that are only averaged
+)
 BEFORE = "before"  # metadata of a model whose round asks a sample of the clients: the SHA-256 of the model before
 DISPUTED = "disputed"  # metadata of a model with secure aggregation: who takes no part in its round, by id
 
@@ -82,6 +87,20 @@ def disputed(model: WeightFile) -> list[str]:
     """Return the clients that take no part in the round of this model, after a dispute about masks."""
     found = model.layout.metadata.get(DISPUTED)
     return found.split(",") if found else []
+
+
+def name_buffers(settings: FederationSettings, names: Iterable[str]) -> dict[str, str]:
+    """Return the metadata by which model 0 exempts its floating buffers from the server optimizer, if there is one."""
+    listed = sorted(names)
+    return {BUFFERS: json.dumps(listed, ensure_ascii=False)} if listed and settings.strategy.keeps_state else {}
+
+
+def read_buffers(model: WeightFile) -> frozenset[str]:
+    """Return the tensors that a server optimizer only averages; raises InvalidTensorFile."""
+    try:
+        return frozenset(map(str, json.loads(model.layout.metadata.get(BUFFERS, "[]"))))
+    except (ValueError, TypeError) as error:
+        raise InvalidTensorFile(f"{model.key}: metadata {BUFFERS!r}: expected a JSON list of names") from error
 
 
 def is_stopped(store: Store, federation: str) -> bool:

@@ -9,7 +9,7 @@ from fedbucket.exchange.documents import Document, Message
 from fedbucket.exchange.endings import Ending
 from fedbucket.exchange.keys import MAX_ROUND
 from fedbucket.exchange.settings import Count, FederationName, Identifier, Sha256
-from fedbucket.exchange.settings.fields import absent_unless_used
+from fedbucket.exchange.settings.fields import MetricName, absent_unless_used
 
 RoundNumber = Annotated[int, Field(ge=0, le=MAX_ROUND)]
 # In so many words: a client writes it into its log, where free text could pass for lines of its own.
@@ -137,6 +137,16 @@ class Stop(Message):
     federation: FederationName
     settings_sha256: Sha256
     missing: tuple[Identifier, ...] | None = Field(None, exclude_if=absent_unless_used)
+
+
+class Best(Message):
+    """`public/best.json`: global model `round`, at the key `model`, had the best `value` of the shared `metric`."""
+
+    federation: FederationName
+    round: RoundNumber
+    model: str
+    metric: MetricName
+    value: float
 
 
 class Rejection(Message):

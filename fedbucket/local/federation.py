@@ -120,7 +120,7 @@ class LocalFederation:
             else:
                 put(self._store, str(keys.Settings(settings.name)), settings.to_bytes())
                 if init is not None:
-                    put(self._store, str(keys.Model(settings.name, 0)), init)
+                    parent_rounds.start(self._store, settings, init)
                 if self._has_test and settings.table is not None:  # it may have been added or replaced since
                     self._pool.call("look_at_test")
                 self._note_found(newest)

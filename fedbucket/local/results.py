@@ -14,8 +14,8 @@ from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.floor import noise_in_words
 from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.records import Finished
+from fedbucket.exchange.documents import find, sha256
+from fedbucket.exchange.records import Best, Finished
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import ANY_SIZE
 from fedbucket.exchange.weights import layout
@@ -63,6 +63,9 @@ def write_results(
         compared = compare(run, pool, settings.roster, finished.round, seconds, progress)
     summary = came_of_it.in_json | _summary(federation, run, finished, compared, took)
     summary |= assess(settings, run.model.read_bytes()) | dict(more or {})
+    if (best := find(run.parent, str(keys.Best(settings.name)), Best)) is not None:
+        run.best_model.write_bytes(run.parent.read(best.model, limit=ANY_SIZE))
+        summary["best"] = best.model_dump(include={"round", "metric", "value"}) | {"file": run.best_model.name}
     if summary.get("evaluation", {}).get("withheld") and (curves := measure_curves(federation, run)):
         summary["exact_curves"] = curves.model_dump(mode="json")
     run.summary.write_text(json.dumps(summary, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")

@@ -105,7 +105,7 @@ def run_federation(
         and not charge_ledgers
         and path != Path("runs", settings.name).resolve()
     ):
-        progress.note("this run has accounts of its own: what all runs spend of ε on the same data adds up")
+        progress.note("this run has its own privacy ledgers: the ε of all runs on the same data adds up")
     queue: Queue[ObjectCreated] = Queue(Chaos(chaos) if chaos is not None else None)
     with alone(run), _executor(folder, run, tasks, own_process) as pool:
         if not exists(run.parent, str(keys.Finished(settings.name))):

@@ -5,10 +5,10 @@ from pathlib import Path
 
 from fedbucket.client import consent
 from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.documents import find, sha256
 from fedbucket.exchange.errors import FedbucketError, InvalidTensorFile, StoreUnavailable
 from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.records import Finished
+from fedbucket.exchange.records import Best, Finished
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
 from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.visible import visible
@@ -33,11 +33,25 @@ def save_final_model(client: ClientSettings, folder: Path, parent: Store, finish
         consent.check(client, federation, settings)
         if settings.table is None or settings.table.model != "statistics":
             _save(settings, folder / federation, parent, key, finished.sha256)
+            _save_best(folder / federation, parent, federation)
     except StoreUnavailable:
         raise
     except (FedbucketError, OSError) as error:
         where = f"it is {key} in {parent.url}" + ("; name another folder with --out" * isinstance(error, OSError))
         log.warning("%s: the final model was not saved: %s; %s", federation, visible(str(error)), where)
+
+
+def _save_best(folder: Path, parent: Store, federation: str) -> None:
+    if (best := find(parent, str(keys.Best(federation)), Best)) is None:
+        return
+    data = parent.read(str(keys.Model(federation, best.round)), limit=ANY_SIZE)
+    path = folder / "best.safetensors"
+    if path.is_file() and path.read_bytes() != data:  # of an earlier federation with this name
+        path = folder / sha256(data)[:12] / path.name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with replacing(path) as draft:
+        draft.write_bytes(data)
+    log.info("%s: the model after round %d had the best %s: %s", federation, best.round, best.metric, path)
 
 
 def _save(settings: FederationSettings, folder: Path, parent: Store, key: str, digest: str) -> None:

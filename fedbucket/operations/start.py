@@ -16,7 +16,7 @@ from fedbucket.client.table_sums import task_mismatch
 from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import list_member_lists
 from fedbucket.exchange.errors import DifferentContent, InvalidTensorFile, SettingsError, TaskError
-from fedbucket.exchange.public import BASE, read_settings
+from fedbucket.exchange.public import BASE, name_buffers, read_settings
 from fedbucket.exchange.settings import FederationSettings, differences
 from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
@@ -95,10 +95,14 @@ def given_model(path: Path, settings: FederationSettings) -> bytes:
     """Return global model 0 with the weights in the file at `path`; raises InvalidTensorFile, OSError."""
     if settings.uses_sums:
         return first_table_model(settings, path)
+    if _find_adapter(path) is not None:
+        raise InvalidTensorFile(f"{path}: is a PEFT adapter: pass --task too, whose model() it is loaded into")
     weights = given_weights(path)
     if "arr_0" in weights:
         raise InvalidTensorFile(f"{path}: has numbers in place of names: pass --task, which supplies the names")
-    return layout.dump(weights, {"federation": settings.name, "round": "0"} | _base(path.read_bytes()))
+    # Without a task, only the statistics of PyTorch's own normalisation layers are known to be buffers.
+    buffers = name_buffers(settings, (name for name in weights if name.endswith(("running_mean", "running_var"))))
+    return layout.dump(weights, {"federation": settings.name, "round": "0"} | _base(path.read_bytes()) | buffers)
 
 
 def first_model(task: Path, settings: FederationSettings, given: Path | None = None) -> bytes:
@@ -143,10 +147,21 @@ def first_model_of(task: "Task", settings: FederationSettings, given: Path | Non
     """Return what `first_model` does, for a task that is loaded."""
     from fedbucket.learners.neural.local_training import initial_model  # here and not above: it imports torch
 
+    if given is not None and (adapter := _find_adapter(given)) is not None:
+        from fedbucket.learners.neural.peft_adapters import load_adapter
+        from fedbucket.learners.neural.training import derive_seed
+
+        module = task.model(derive_seed(settings.train.seed, "initial weights"))
+        return initial_model(task, settings, load_adapter(task, module, adapter))
     model = initial_model(task, settings, given_weights(given) if given else None)
     if given is not None:
         refuse_other_base(given, model)
     return model
+
+
+def _find_adapter(path: Path) -> Path | None:
+    """Return the folder of a PEFT adapter, given that folder or its weight file; None for any other file."""
+    return path if path.is_dir() else path.parent if path.name == "adapter_model.safetensors" else None
 
 
 def refuse_other_base(given: Path, model: bytes) -> None:

@@ -99,6 +99,11 @@ class RunFolder:
         return self.path / "model.safetensors"
 
     @property
+    def best_model(self) -> Path:
+        """With early stopping, the model with the best shared metric, if a later one was worse."""
+        return self.path / "best.safetensors"
+
+    @property
     def report(self) -> Path:
         return self.path / "report.html"
 
@@ -109,7 +114,7 @@ class RunFolder:
     @property
     def results(self) -> tuple[Path, ...]:
         """What a run writes at its end, over whatever is there."""
-        return self.summary, self.model, self.report, self.comparison
+        return self.summary, self.model, self.best_model, self.report, self.comparison
 
     @property
     def accounting(self) -> Path:

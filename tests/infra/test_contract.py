@@ -43,6 +43,7 @@ KEYS = [
         keys.Model(federation, 7),
         keys.Finished(federation),
         keys.Stop(federation),
+        keys.Best(federation),
         keys.Rejection(federation, CLIENT, 7),
         keys.Ticket(federation, 7),
         keys.UnmaskTicket(federation, 7),
@@ -120,7 +121,7 @@ def is_public(key: str) -> bool:
             return federation in GRANTED
         case keys.UnmaskRequest(federation, _, _) | keys.Rejection(federation, _, _) | keys.Stop(federation):
             return federation in GRANTED
-        case keys.InitialModel(federation) | keys.Opening(federation):
+        case keys.InitialModel(federation) | keys.Opening(federation) | keys.Best(federation):
             return federation in GRANTED
         case keys.Members(consortium, _) | keys.Proposal(consortium, _):
             return consortium == CONSORTIUM

@@ -21,7 +21,7 @@ from fedbucket.client.privacy.mechanisms import Difference, Mechanism, mechanism
 from fedbucket.client.privacy.noise import Source
 from fedbucket.client.update import Learned
 from fedbucket.exchange.errors import TaskError, UnsupportedModel
-from fedbucket.exchange.public import BASE
+from fedbucket.exchange.public import BASE, name_buffers
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
 from fedbucket.exchange.weights import layout
@@ -65,6 +65,8 @@ def initial_model(task: Task, settings: FederationSettings, given: Mapping[str, 
         refuse_unfit_model(task, module, mechanism)
     base = base_of(task, module, derive_seed(seed, "other weights"))
     metadata = {"federation": settings.name, "round": "0"} | ({BASE: digest_of(base)} if base else {})
+    buffers = floating(module).keys() - dict(module.named_parameters(remove_duplicate=False)).keys()
+    metadata |= name_buffers(settings, buffers)
     state = {name: tensor for name, tensor in module.state_dict().items() if name not in base}
     weights = views_of(state) if given is None else fitted(module, given, task.path, base)
     refuse_non_finite_weights(module)
