@@ -42,6 +42,10 @@ from fedbucket.operations.packaging import package
 
 PARENT = "gs://parent"
 MEMBERS: Mapping[str, Cloud] = {"hospital-a": "gcp", "clinic-b": "azure", "clinic-c": "azure"}
+STUDIES: Mapping[str, str] = {  # by name, the arguments of `fedbucket start`
+    "readmission": "federation.toml --purpose 'Predict readmission' --secure-aggregation",
+    "stricter": "--from readmission --name stricter --set privacy.epsilon=2",
+}
 _STORES = ("state", "inbox", "approvals", "masking_keys")
 _ROWS = 400
 _TIMER = 2.0  # seconds between two firings
@@ -106,8 +110,8 @@ def bucket_of(client: str, purpose: str) -> str:
     return f"{start}{client}-{purpose.replace('_', '-')}"
 
 
-def run_consortium(out: Path) -> Outcome:
-    """Form a consortium, start its functions, and run two masked studies; raises RunStopped if one stands still."""
+def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES) -> Outcome:
+    """Form a consortium, start its functions, and run the studies in turn; raises RunStopped if one stands still."""
     root, outcome = _prepare_folder(out.resolve()), Outcome()
     with Router(None, dead_letters=root / "dead-letters.jsonl") as router, ExitStack() as running:
         clouds = {
@@ -118,10 +122,6 @@ def run_consortium(out: Path) -> Outcome:
         people = _People(root, running.enter_context(_refusing_google(outcome.refused_requests)))
         fingerprint = _form_consortium(people)
         hosts = [host for party in ("parent", *MEMBERS) for host in _deploy(root, party, clouds, router, running)]
-        studies = {
-            "readmission": "federation.toml --purpose 'Predict readmission' --secure-aggregation",
-            "counts": "--from readmission --name counts --statistics --set privacy.epsilon=1",
-        }
         for study, options in studies.items():
             people.run("parent", f"start {options} --parent {PARENT} --yes")
             outcome.endings[study] = _approve_and_wait(people, study, fingerprint)
