@@ -57,6 +57,7 @@ nav:
           - docs/how-to/read-your-files.md
           - docs/how-to/use-a-model.md
           - docs/how-to/pytorch-task.md
+          - docs/how-to/numpy-task.md
           - docs/how-to/flower.md
           - docs/how-to/troubleshoot.md
       - Deploy:

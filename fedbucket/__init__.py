@@ -55,8 +55,9 @@ def run(
         FedbucketError: it could not be run to its end, or nothing was learned. The message says what to do.
     """
     from fedbucket.exchange.errors import SettingsError  # here and not above: `import fedbucket` is to take no time
-    from fedbucket.exchange.settings import read_federation
     from fedbucket.extras import own_errors, require_run_extra
+    from fedbucket.learners.arrays.kind import is_array_task
+    from fedbucket.runs.folder import read_folder
     from fedbucket.runs.run import Run, warn
 
     path = Path(federation)
@@ -64,7 +65,8 @@ def run(
         raise SettingsError(str(path), [f"is not in {Path.cwd()}: `fedbucket new NAME` writes a federation's folder"])
     path = path / "federation.toml" if path.is_dir() else path
     with own_errors():
-        require_run_extra(read_federation(path, changes))
+        written = read_folder(path, changes)
+        require_run_extra(written.settings, written.has_array_task if tasks is None else is_array_task(tasks))
         from fedbucket.local.run import run_federation
 
         folder, _ = run_federation(
@@ -102,7 +104,8 @@ def load(path: str | Path, task: "Source | None" = None) -> Any:
     """Return the model in a model file.
 
     An additive model, and any table model without `task`, is returned as a `TableModel`, whose `predict` and
-    `predict_proba` take a data frame. Otherwise it is the task's torch module, in evaluation mode.
+    `predict_proba` take a data frame. A NumPy task gives what its `load_model` returns, or the arrays by name.
+    Otherwise it is the task's torch module, in evaluation mode.
 
     Args:
         path: a model file, such as runs/demo/model.safetensors.

@@ -55,9 +55,9 @@ def require_extra(extra: str) -> None:
             raise FedbucketError(_missing(library, extra))
 
 
-def require_run_extra(settings: FederationSettings) -> None:
+def require_run_extra(settings: FederationSettings, has_array_task: bool = False) -> None:
     """Raise FedbucketError unless the libraries for running this federation on one machine are installed."""
-    require_extra("tables" if settings.uses_sums else "local")
+    require_extra("tables" if settings.uses_sums or has_array_task else "local")
 
 
 def _extra_of(error: ModuleNotFoundError) -> str | None:

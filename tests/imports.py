@@ -21,6 +21,7 @@ FLOORS: Mapping[str, set[str]] = {
     "fedbucket/exchange": set(),
     "fedbucket/tables": {"exchange"},
     "fedbucket/learners": {"exchange", "tables"},
+    "fedbucket/learners/arrays": {"exchange", "tables", "client"},
     "fedbucket/learners/neural": {"exchange", "tables", "client"},
     "fedbucket/learners/statistics": {"exchange", "tables", "client"},
     "fedbucket/client": {"exchange", "tables", "learners"},

@@ -28,6 +28,9 @@ from fedbucket.exchange.probing import Witness
 from fedbucket.exchange.settings import Agreement, ClientSettings, client_from_environment
 from fedbucket.exchange.stores import open_store
 from fedbucket.exchange.waking.dispatch import Side
+from fedbucket.learners.arrays.kind import is_array_task
+from fedbucket.learners.arrays.training import ArrayTraining
+from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.device import check_device
 
 if TYPE_CHECKING:
@@ -94,6 +97,7 @@ def member_of(client: Client, folder: Path, source: str) -> Member:
         clock=time.time,
         list_tasks=partial(list_task_files, folder),
         has_torch=find_spec("torch") is not None,
+        is_array_task=lambda task: is_array_task(folder / task),
     )
 
 
@@ -170,6 +174,34 @@ def parent_url(agreement: Agreement, source: str) -> str:
     return agreement.parent
 
 
+def open_training(
+    settings: ClientSettings, task: Path, folder: Path, data: Path | None
+) -> "ArrayTraining | LocalTraining":
+    """Return the training for the kind of task in the file `task`. Only a PyTorch task imports torch.
+
+    It answers assignments, and its `look(federation_settings)` is the preflight that a person runs.
+
+    Args:
+        settings: the client's, with an agreement that names this task.
+        folder, data: as for `deployed`.
+
+    Raises:
+        TaskError: it is a PyTorch task, and torch is not installed.
+    """
+    if is_array_task(task):
+        return ArrayTraining(settings, folder, data)
+    if find_spec("torch") is None:
+        if not task.exists():
+            raise TaskError(f"{task}: no such file; expected the task that the agreement names")
+        raise TaskError(
+            f"{task.name} trains with PyTorch, which is not installed here: install 'fedbucket[client]', or build the "
+            "function with `fedbucket package --task` instead of --tables"
+        )
+    from fedbucket.learners.neural.local_training import LocalTraining
+
+    return LocalTraining(settings, folder, system_normals, system_uniforms, data, tells=True)
+
+
 class _Training:
     """A client's `Learn`, which loads torch when it first trains a PyTorch task."""
 
@@ -177,25 +209,17 @@ class _Training:
         self._settings = settings
         self._folder = folder
         self._data = data
-        self._training: LocalTraining | None = None
+        self._trainings: dict[Path, ArrayTraining | LocalTraining] = {}
         self._sums = TableSums(settings, folder, data)
 
     def __call__(self, assignment: Assignment, /) -> Learned:
         if assignment.settings.uses_sums:
             return self._sums(assignment)
-        if self._training is None:
-            if find_spec("torch") is None:
-                raise TaskError(
-                    f"{assignment.settings.name} trains with PyTorch, which is not installed here: install "
-                    "'fedbucket[client]', or build the function with `fedbucket package --task` instead of --tables"
-                )
-            from fedbucket.learners.neural.local_training import LocalTraining
-
-            self._training = LocalTraining(
-                self._settings, self._folder, system_normals, system_uniforms, self._data, tells=True
-            )
+        task = task_file(self._folder, assignment.agreement.task)
+        if task not in self._trainings:
+            self._trainings[task] = open_training(self._settings, task, self._folder, self._data)
         try:
-            return self._training(assignment)
+            return self._trainings[task](assignment)
         except TaskError:
-            self._training = None  # with its task, whose file may be mended before the next try
+            self._trainings.pop(task, None)  # with its task, whose file may be fixed before the next try
             raise

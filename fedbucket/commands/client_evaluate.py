@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from fedbucket.client.consent import agreed
 from fedbucket.client.studies.approvals import find_approval
 from fedbucket.client.studies.tasks import Installed, find_task
 from fedbucket.commands.results import results_table
@@ -16,6 +17,9 @@ from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import Budget, ClientSettings, read_client
 from fedbucket.exchange.stores import Store, open_store
 from fedbucket.extras import require_extra
+from fedbucket.learners.arrays.evaluation import evaluate_arrays
+from fedbucket.learners.arrays.kind import is_array_task
+from fedbucket.learners.built_in import task_file
 from fedbucket.learners.scores import Worth, gains
 from fedbucket.operations.client_evaluation import evaluate_additive
 from fedbucket.operations.member_access import open_member
@@ -98,6 +102,8 @@ def _evaluate_in(parent: Store, settings: ClientSettings, folder: Path, federati
     with tempfile.TemporaryDirectory() as data:
         if read_settings(parent, federation).uses_sums:
             return evaluate_additive(settings, federation, parent, folder, Path(data))
+        if is_array_task(task_file(folder, agreed(settings, federation).task)):
+            return evaluate_arrays(settings, federation, parent, folder, Path(data))
         require_extra("client")
         from fedbucket.learners.neural.client_evaluation import worth  # imports torch
 
@@ -106,7 +112,7 @@ def _evaluate_in(parent: Store, settings: ClientSettings, folder: Path, federati
 
 def in_words(found: Worth) -> str:
     """Return it as a table."""
-    others = {"alone": found.alone, "constant": found.constant}
+    others = {"alone": found.alone} | ({"constant": found.constant} if found.constant else {})
     gained = {model: gains(found.federated, scores) for model, scores in others.items()}
     results = {
         name: Result(
@@ -120,7 +126,6 @@ def in_words(found: Worth) -> str:
         )
         for name in metric_order(found.federated.metrics)
     }
+    constant = found.constant.answer if found.constant else "constant"
     title = f"on {found.federated.rows} held-out rows"
-    return "\n".join(
-        [f"{found.federation}, model {found.round}:", *results_table(title, found.constant.answer, results)]
-    )
+    return "\n".join([f"{found.federation}, model {found.round}:", *results_table(title, constant, results)])

@@ -22,7 +22,8 @@ from fedbucket.exchange.endings import FAILED
 from fedbucket.exchange.errors import FedbucketError, SettingsError
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, read_client
 from fedbucket.extras import require_extra
-from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.arrays.kind import is_array_task
+from fedbucket.learners.built_in import BUILT_IN, task_file
 from fedbucket.operations.client_loop import Participation
 from fedbucket.operations.final_model import save_final_model
 
@@ -68,7 +69,7 @@ def _participate(client: Path, data: Path, once: bool, every: int, out: Path, un
     settings, folder = read_client(client), client.resolve().parent
     if not settings.agreement and not settings.consortium:
         raise SettingsError(str(client), ["agreement: expected at least one: a federation to take part in"])
-    if any(agreement.task not in BUILT_IN for agreement in settings.agreement):
+    if any(each.task not in BUILT_IN and not is_array_task(folder / each.task) for each in settings.agreement):
         require_extra("client")
     study = _full_study_name(settings, until) if until else None
     own = deployed(settings, folder, data, str(client), is_function=False, environment=os.environ)
@@ -81,7 +82,7 @@ def _participate(client: Path, data: Path, once: bool, every: int, out: Path, un
             alone=not once,
             at_end=None if once else lambda federation: in_words(evaluate(acting.settings, folder, federation)),
             save_model=partial(save_final_model, acting.settings, out),
-            check_libraries=_require_libraries,
+            check_libraries=partial(_require_libraries, acting.settings, folder),
         )
 
     participation = participate(own)
@@ -110,10 +111,12 @@ def _full_study_name(settings: ClientSettings, study: str) -> str:
     return keys.study_name(settings.consortium[0].name, study)
 
 
-def _require_libraries(settings: FederationSettings) -> None:
+def _require_libraries(client: ClientSettings, folder: Path, settings: FederationSettings) -> None:
     """Raise SettingsError unless the libraries that train this federation's model are installed."""
+    agreement = client.agreement_on(settings.name)
+    has_array_task = agreement is not None and is_array_task(task_file(folder, agreement.task))
     try:
-        if not settings.uses_sums:
+        if not settings.uses_sums and not has_array_task:
             require_extra("client")
         elif find_spec("scipy") is None:  # all that it needs; the extra "client" has it too
             require_extra("tables")

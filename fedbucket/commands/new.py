@@ -27,7 +27,11 @@ from fedbucket.wording import count
     metavar="CARDS",
     help="Write deployment settings from a folder of client cards (ID.json).",
 )
-@click.option("--template", type=click.Choice(list(TEMPLATES)), help="Start from a PyTorch task for images or text.")
+@click.option(
+    "--template",
+    type=click.Choice(list(TEMPLATES)),
+    help="Start from a PyTorch task for images or text, or from scikit-learn.",
+)
 @click.option("--from", "first", type=TABLE, metavar="TABLE…", help="Files, folders or bucket URLs, one per client.")
 @click.argument("others", type=TABLE, nargs=-1, metavar="[TABLE]...")
 @click.option(

@@ -43,8 +43,8 @@ def command(
     """Build the cloud functions as deployable zips.
 
     Writes CLOUD-parent.zip and, with --task or --tables, CLOUD-client.zip. Agreements name a packaged task by its file
-    name. Builds are reproducible. An Azure client needs --libraries, because Azure's remote build is limited to one
-    minute.
+    name. A client with only NumPy tasks gets no PyTorch. Builds are reproducible. An Azure client needs --libraries,
+    because Azure's remote build is limited to one minute.
     """
     if tables and (tasks or requirements):
         raise click.UsageError("--tables builds a client without PyTorch: leave out --task and --requirements")

@@ -17,7 +17,7 @@ from fedbucket.exchange.settings import FederationSettings, read_federation
 from fedbucket.exchange.statement import SCRATCH_LEDGERS
 from fedbucket.extras import require_run_extra
 from fedbucket.report.compared import compare
-from fedbucket.runs.folder import RunFolder
+from fedbucket.runs.folder import RunFolder, read_folder
 from fedbucket.runs.lookup import recorded
 from fedbucket.tables.progress import show_reading
 
@@ -84,7 +84,8 @@ def command(
         return
     with plain_errors(None, *([_ANEW] if simulate else [])), show_reading(None if as_json else sys.stderr):
         changes = dict(parse_change(each) for each in changed) | ({"rounds": rounds} if rounds else {})
-        require_run_extra(read_federation(federation, changes))
+        written = read_folder(federation, changes)
+        require_run_extra(written.settings, written.has_array_task)
         from fedbucket.local.progress import log_beside_the_line  # here and not above: --help needs none of it
         from fedbucket.local.run import run_federation
 

@@ -47,13 +47,14 @@ class Worth(Document):
     Attributes:
         round: the number of the global model.
         alone: trained to convergence on the client's data only, without noise.
+        constant: None for a NumPy task, whose targets only its own code sees.
     """
 
     federation: str
     round: int
     federated: Scores
     alone: Scores
-    constant: ConstantScores
+    constant: ConstantScores | None
 
 
 class Gain(Document):

@@ -1,4 +1,4 @@
-"""From a weight file and a task to the model: a torch module, or a table model."""
+"""From a weight file and a task to the model: a torch module, a table model, or a NumPy task's own."""
 
 import json
 from collections.abc import Callable, Mapping
@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import Table, read_federation, validate
 from fedbucket.extras import require_extra
+from fedbucket.learners.arrays.kind import is_array_task
+from fedbucket.learners.arrays.task import array_task_of, load_array_task
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.model_file import read_model_file
-from fedbucket.models.table_model import TableModel, build_model
+from fedbucket.models.table_model import build_model
 
 if TYPE_CHECKING:
     from torch.nn import Module
@@ -21,10 +23,14 @@ Source = str | Path | Mapping[str, Callable[..., Any]]
 """A task's Python file or functions; or the settings with the [table] that the built-in task needs."""
 
 
-def model_of(weights: bytes, source: str, task: Source | Table) -> "TableModel | Module":
-    """Return the table model in a file that has its own schema, and otherwise the task's module with its weights."""
+def model_of(weights: bytes, source: str, task: Source | Table) -> Any:
+    """Return the table model in a file that has its own schema, and otherwise the task's model with its weights."""
     if (file := read_model_file(weights, source)) is not None:
         return build_model(file, source)
+    if isinstance(task, Mapping) and is_array_task(task):
+        return array_task_of(task).load_model(weights)
+    if isinstance(task, str | Path) and is_array_task(Path(task)):
+        return load_array_task(Path(task)).load_model(weights)
     require_extra("client")
     return module_of(weights, task)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import SettingsError
-from fedbucket.operations.packaging import client_requirements, package
+from fedbucket.operations.packaging import client_requirements, needs_torch, package
 from fedbucket.operations.terraform_root import Cloud
 
 AZURE_PIP_OPTIONS = (  # as in deploy/azure-libraries.sh
@@ -36,7 +36,7 @@ def add_tasks(folder: Path, tasks: Sequence[Path], requirements: Path | None) ->
 
 
 def build_package(folder: Path, cloud: Cloud, libraries: Path | None, announce: Callable[[str], None]) -> None:
-    """Write the client's zip into a root's dist/. It has PyTorch if the root has any task.
+    """Write the client's zip into a root's dist/. It has PyTorch if the root has a PyTorch task.
 
     Args:
         libraries: for Azure, a folder of installed libraries; None installs them with pip.
@@ -46,7 +46,7 @@ def build_package(folder: Path, cloud: Cloud, libraries: Path | None, announce: 
     if cloud == "gcp":
         package(cloud, folder / "dist", tasks, imported=imported, tables=not tasks)
         return
-    libraries = libraries or _install_libraries(folder / "libraries", bool(tasks), imported, announce)
+    libraries = libraries or _install_libraries(folder / "libraries", needs_torch(tasks), imported, announce)
     package(cloud, folder / "dist", tasks, libraries, tables=not tasks)
 
 

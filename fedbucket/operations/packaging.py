@@ -7,6 +7,7 @@ from zipfile import ZIP_DEFLATED, ZIP_STORED, ZipFile, ZipInfo
 
 import fedbucket
 from fedbucket.exchange.errors import SettingsError
+from fedbucket.learners.arrays.kind import is_array_task
 from fedbucket.operations.azure_libraries import PLACE, libraries, strip_symbols
 
 _BELOW = {
@@ -43,15 +44,21 @@ def package(
     zips = {out / f"{cloud}-parent.zip": list(_files(cloud, "parent"))}
     more = {out / f"{cloud}-client.zip": b"\n" + imported.read_bytes()} if imported else {}
     if tasks or tables:
-        requirements = _TABLE_REQUIREMENTS if tables else _REQUIREMENTS
+        with_torch = not tables and needs_torch(tasks)
+        requirements = _REQUIREMENTS if with_torch else _TABLE_REQUIREMENTS
         client = [*_files(cloud, "client", requirements), *(_module(task) for task in tasks)]
-        zips[out / f"{cloud}-client.zip"] = [*client, *(libraries(brought, needs_torch=not tables) if brought else ())]
+        zips[out / f"{cloud}-client.zip"] = [*client, *(libraries(brought, needs_torch=with_torch) if brought else ())]
     for path, files in zips.items():
         _refuse_twice(path, [name for name, _ in files])
     out.mkdir(parents=True, exist_ok=True)
     for path, files in zips.items():
         _write(path, files, more.get(path, b""))
     return list(zips)
+
+
+def needs_torch(tasks: Sequence[Path]) -> bool:
+    """Return whether a client's package with these tasks needs PyTorch: NumPy tasks do not."""
+    return not all(map(is_array_task, tasks))
 
 
 def client_requirements(cloud: str, *, tables: bool) -> Path:

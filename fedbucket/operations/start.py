@@ -20,6 +20,8 @@ from fedbucket.exchange.public import BASE, name_buffers, read_settings
 from fedbucket.exchange.settings import FederationSettings, differences
 from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
+from fedbucket.learners.arrays.kind import is_array_task
+from fedbucket.learners.arrays.task import dump_initial_model, load_array_task
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.model_file import model_file
 from fedbucket.learners.plans import describe_plan, learner_of, unused_settings
@@ -120,6 +122,9 @@ def first_model(task: Path, settings: FederationSettings, given: Path | None = N
         if task not in BUILT_IN.values():
             raise task_mismatch(settings, str(task))
         return first_table_model(settings, given)
+    if is_array_task(task):
+        weights = given_weights(given) if given else None
+        return dump_initial_model(load_array_task(task, settings.table), settings, weights)
     try:
         from fedbucket.learners.neural.task import (
             load_task,  # imports torch, which no other command of the parent's needs

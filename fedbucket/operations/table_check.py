@@ -7,6 +7,7 @@ from typing import Any
 from fedbucket.exchange.errors import FedbucketError
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Numeric, Table
 from fedbucket.extras import require_extra
+from fedbucket.learners.arrays.kind import is_array_task
 from fedbucket.tables.checking import Checked
 from fedbucket.tables.declaring import format_declaration
 from fedbucket.tables.fitness import Fitness
@@ -25,7 +26,7 @@ def check_table(
     assert table is not None, "only a table has a schema"
     entry = settings.entry(own.id)
     leaning = None
-    if checked.trained and not fitness.problems and task_path is not None:
+    if checked.trained and not fitness.problems and task_path is not None and not is_array_task(task_path):
         require_extra("client")
         from fedbucket.learners.neural.row_independence import refuse_rows_that_lean_on_others
         from fedbucket.learners.neural.task import load_task

@@ -32,6 +32,8 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
         return ""
     winners = sum(1 for gain in gains.values() if gain.low is not None and gain.low > 0)
     won = f"{sentence(count(winners, 'client gains', 'clients gain'))} significantly from federation."
+    has_intervals = any(gain.low is not None for gain in gains.values())
+    won = won if has_intervals else "Significance was not tested."
     losers = [client for _, client in sorted((gain.gain, client) for client, gain in gains.items() if gain.gain < 0)]
     if not losers:
         return f"No client does better with its local-only model. {won}"
@@ -40,4 +42,4 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
     chance = "significantly" if surely == len(losers) else chance
     named = some([f"{client} ({gained(metric, gains[client]).partition(' (')[0]})" for client in losers])
     who = sentence(count(len(losers), "client does", "clients do"))
-    return f"{who} better with a local-only model ({chance}): {named}. {won}"
+    return f"{who} better with a local-only model{f' ({chance})' * has_intervals}: {named}. {won}"

@@ -31,6 +31,8 @@ from fedbucket.exchange.settings import (
     read_settings_file,
 )
 from fedbucket.exchange.stores import PrunableStore, Store
+from fedbucket.learners.arrays.kind import is_array_task
+from fedbucket.learners.built_in import task_file
 from fedbucket.local.bucket import ParentBucket, RunBucket
 
 _CLIENTS = "clients"
@@ -69,6 +71,15 @@ class FederationFolder:
     def client_folder(self) -> Path:
         """Where the clients' settings lie; the paths in them are relative to it."""
         return self.path / _CLIENTS
+
+    def task_path(self, client: str) -> Path:
+        """Return the file of the task that `client` has agreed to."""
+        return task_file(self.client_folder, consent.agreed(self.clients[client], self.settings.name).task)
+
+    @property
+    def has_array_task(self) -> bool:
+        """Whether the first client, whose task makes global model 0, names a NumPy task."""
+        return is_array_task(self.task_path(self.settings.roster[0]))
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 _SIZE = 28  # pixels
+_FEATURES = 8
 
 Make = Callable[[np.random.Generator, int, int], bytes]  # (random, examples, the client's number) → a file
 
@@ -92,6 +93,17 @@ def _said(random: np.random.Generator, label: str) -> Iterator[str]:
         yield str(random.choice(part.split("|")))
 
 
+def numbers(random: np.random.Generator, count: int, client: int) -> bytes:
+    """Return a CSV of eight features and a class that depends linearly on them; each client has one feature shifted."""
+    inputs = random.normal(size=(count, _FEATURES))
+    inputs[:, client] += 1.5 * (client < 3)  # the test set, made last, has no shift
+    classes = inputs @ np.linspace(-1, 1, _FEATURES) + 0.5 * random.normal(size=count) > 0
+    header = ",".join([*(f"feature_{number}" for number in range(_FEATURES)), "class"])
+    table = io.BytesIO()
+    np.savetxt(table, np.column_stack([inputs, classes]), "%.4g", ",", header=header, comments="")
+    return table.getvalue()
+
+
 def _more_of(kinds: int, client: int) -> NDArray[np.float64]:
     shares = np.ones(kinds)
     if client < kinds:  # the test set, made last, has all alike
@@ -112,4 +124,5 @@ TEMPLATES: Mapping[str, Kind] = {
         _ADAM | {"learning_rate": "0.01", "local_epochs": "1"},
         "pip install transformers peft",
     ),
+    "sklearn": Kind("sklearn_task.py", "csv", numbers, 10, {"learning_rate": "0.01"}, "pip install scikit-learn"),
 }

@@ -20,6 +20,7 @@ class Member:
         clock: seconds since 1970, by which approvals expire.
         list_tasks: returns the path of each installed task module, by its SHA-256.
         has_torch: whether this installation can train PyTorch models.
+        is_array_task: returns whether a path of `list_tasks` is a NumPy task, which needs no torch.
     """
 
     client: Client
@@ -28,6 +29,7 @@ class Member:
     clock: Callable[[], float]
     list_tasks: Callable[[], Mapping[str, str]]
     has_torch: bool
+    is_array_task: Callable[[str], bool] = lambda _: False
 
     @property
     def id(self) -> str:

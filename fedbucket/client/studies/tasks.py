@@ -3,6 +3,8 @@
 from contextlib import suppress
 from pathlib import Path
 
+from pydantic import Field
+
 from fedbucket.client.studies.member import Member
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import Document, find, sha256
@@ -18,10 +20,12 @@ class Installed(Document):
 
     Attributes:
         tasks: the path of each module, by its SHA-256.
+        array_tasks: the digests of the NumPy tasks among them.
     """
 
     tasks: dict[Sha256, str]
     has_torch: bool
+    array_tasks: tuple[Sha256, ...] = Field((), exclude_if=lambda digests: not digests)
 
 
 def list_task_files(folder: Path) -> dict[str, str]:
@@ -32,22 +36,24 @@ def list_task_files(folder: Path) -> dict[str, str]:
 
 def installed_here(member: Member) -> Installed:
     """Return what this process can run."""
-    return Installed(tasks=dict(member.list_tasks()), has_torch=member.has_torch)
+    tasks = dict(member.list_tasks())
+    array_tasks = tuple(sorted(digest for digest, path in tasks.items() if member.is_array_task(path)))
+    return Installed(tasks=tasks, has_torch=member.has_torch, array_tasks=array_tasks)
 
 
 def find_task(installed: Installed, settings: FederationSettings) -> str:
     """Return the task of a study as an agreement names it; raises ConsentRefused if it cannot run there."""
     digest = settings.study.task_sha256 if settings.study else None
-    if not settings.uses_sums and not installed.has_torch:
-        raise ConsentRefused(
-            f"{settings.name} trains with PyTorch, which this client lacks: install 'fedbucket[client]', or build the "
-            "function with `fedbucket package --task` instead of --tables"
-        )
     if digest is not None and digest not in installed.tasks:
         raise ConsentRefused(
             f"{settings.name} needs the task module with SHA-256 {digest}, which is not installed or has changed. Get "
             "it from the parent and review it. Then put it in tasks/ beside client.toml, or upload a package that "
             "`fedbucket package --task` has built with it"
+        )
+    if not settings.uses_sums and not installed.has_torch and digest not in installed.array_tasks:
+        raise ConsentRefused(
+            f"{settings.name} trains with PyTorch, which this client lacks: install 'fedbucket[client]', or build the "
+            "function with `fedbucket package --task` instead of --tables"
         )
     return installed.tasks[digest] if digest else BUILT_IN_TASK
 

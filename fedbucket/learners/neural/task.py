@@ -14,9 +14,8 @@ module finds the federation's [table] as its global TABLE, before any of its cod
 
 import importlib.util
 import sys
-import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
-from contextlib import contextmanager, redirect_stdout
+from collections.abc import Callable, Mapping, Sequence, Sized
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
@@ -29,12 +28,13 @@ from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset, Subset
 
 from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import FedbucketError, TaskError
+from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import Table
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.neural.classes import LABELS, align_classes, default_loss, tally_rows
 from fedbucket.learners.neural.structures import list_leaves
+from fedbucket.learners.task_code import blame_task
 
 _DEFAULT_LOSS = "cross entropy, the loss of a task without loss(output, target),"
 _MOST_SHOWN = 4  # parts of an example; a list of a thousand is one thing
@@ -176,22 +176,9 @@ class Task:
             "need a collate(examples) that returns such a batch"
         )
 
-    @contextmanager
-    def blamed(self, call: str) -> Iterator[None]:
-        """Turn whatever the task's code raises into a TaskError that names the task's own line.
-
-        What the task prints goes to standard error: the results of a command, say, are JSON and nothing else.
-        """
-        try:
-            with redirect_stdout(sys.stderr):
-                yield
-        except FedbucketError:
-            raise  # our own: it is a TaskError already, or not the task's fault
-        except (Exception, SystemExit) as error:  # a task that calls exit() would end its process without a word
-            raise TaskError(
-                f"{self.path}: {call} raised {type(error).__name__}: {error}{_place(error, self.path)}"
-                f"{_beside(error, self.path)}"
-            ) from error
+    def blamed(self, call: str) -> AbstractContextManager[None]:
+        """Turn whatever the task's code raises into a TaskError that names the task's own line."""
+        return blame_task(self.path, call)
 
 
 def seed_torch(seed: int) -> None:
@@ -249,19 +236,6 @@ def task_of(functions: Mapping[str, Callable[..., Any]], version: str) -> Task:
     module.__dict__.update(functions)
     code = getattr(functions["data"], "__code__", None)  # of a class or a partial function there is none
     return Task(Path(code.co_filename if code else "tasks"), module, version)
-
-
-def _place(error: BaseException, path: Path) -> str:
-    lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename) == path]
-    return f" (line {lines[-1]})" if lines else ""
-
-
-def _beside(error: BaseException, path: Path) -> str:
-    """Return what to do where a task imports a module that lies beside it."""
-    name = (error.name or "").partition(".")[0] if isinstance(error, ModuleNotFoundError) else ""
-    if not name or not any((path.parent / found).exists() for found in (f"{name}.py", name)):
-        return ""
-    return f"; a task is one file, also in the cloud: put the code of {name} into it, or install {name} as a package"
 
 
 def _is_numeric(value: Any) -> bool:

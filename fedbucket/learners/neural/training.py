@@ -38,6 +38,7 @@ from fedbucket.learners.neural.snapshots import resume, snapshot, tensors_of
 from fedbucket.learners.neural.structures import count_rows, list_tensors, map_tensors, to_device
 from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.torch_internals import is_batch_norm
+from fedbucket.learners.task_code import derive_seed as derive_seed
 
 _WORDS = slice(3, 627)  # where torch's state of a Mersenne Twister, in words of 8 bytes, has its 624 numbers
 
@@ -198,12 +199,6 @@ def seed_secretly(uniforms: Source) -> None:
     state = torch.get_rng_state().view(torch.int64)
     state[_WORDS] = torch.from_numpy((uniforms(_WORDS.stop - _WORDS.start) * 2.0**32).astype(np.int64))
     torch.set_rng_state(state.view(torch.uint8))
-
-
-def derive_seed(*parts: str | int) -> int:
-    """Return a seed of 63 bits that depends on all of `parts`, and on nothing else."""
-    text = "/".join(map(str, parts))
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") >> 1
 
 
 class _Remaining(BatchSampler):

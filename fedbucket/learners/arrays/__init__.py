@@ -1,0 +1,1 @@
+"""NumPy tasks: models whose own code trains named arrays. Nothing here imports torch."""

@@ -1,0 +1,193 @@
+"""A NumPy task: a plain Python module that trains named arrays with any library.
+
+    def initial_weights() -> dict[str, np.ndarray]: ...
+    def train(weights, source, config) -> dict[str, np.ndarray]: ...
+    def evaluate(weights, source, split) -> tuple[dict[str, float], int] | None: ...   # optional: metrics, rows
+    def load_model(weights) -> Any: ...                                                # optional: for fedbucket.load
+
+A module finds the federation's [table] as its global TABLE, before any of its code runs.
+"""
+
+import importlib.util
+import random  # noqa: TID251 - seeded for the task; nothing is drawn here
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from math import isfinite
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+
+from fedbucket.exchange.errors import TaskError, UnsupportedModel
+from fedbucket.exchange.records import Metrics
+from fedbucket.exchange.settings import FederationSettings, Table
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.arrays.weights import Weights, as_weights, conform_weights, list_non_finite
+from fedbucket.learners.scores import Scores
+from fedbucket.learners.task_code import blame_task, derive_seed
+
+_REQUIRED, _OPTIONAL = ("initial_weights", "train"), ("evaluate", "load_model")
+_SEEDS = 2**32  # the range that NumPy's global generator and scikit-learn accept
+
+
+@dataclass(frozen=True)
+class ArrayTask:
+    """A loaded NumPy task. Every method raises TaskError if the task's code fails or returns the wrong thing.
+
+    Attributes:
+        path: where its code is, for messages.
+    """
+
+    path: Path
+    module: ModuleType
+
+    def initial_weights(self, seed: int) -> Weights:
+        """Return the weights of global model 0, for the federation's `train.seed`."""
+        _seed_globals(derive_seed(seed, "initial weights") % _SEEDS)
+        with self.running("initial_weights()"):
+            weights = as_weights(self.module.initial_weights(), f"{self.path}: initial_weights()")
+        if not layout.count_floating(weights):
+            raise TaskError(f"{self.path}: initial_weights() has nothing to train: expected a floating-point array")
+        if unfit := list_non_finite(weights):
+            raise TaskError(f"{self.path}: initial_weights() returned NaN or infinity in {unfit}")
+        return weights
+
+    @cached_property
+    def template(self) -> Weights:
+        """Arrays with the names, order, shapes and dtypes of the task's weights. They take no memory."""
+        weights = self.initial_weights(0)
+        return {name: np.broadcast_to(np.zeros((), each.dtype), each.shape) for name, each in weights.items()}
+
+    def read_weights(self, model: bytes) -> Weights:
+        """Return the weights in a model file, in the task's order and dtypes."""
+        return conform_weights(
+            layout.load(model),
+            self.template,
+            f"{self.path}: the global model is not that of initial_weights()",
+            "a federation's model cannot change: use the original task, or start a new federation",
+        )
+
+    def train(self, weights: Weights, source: str, settings: FederationSettings, client: str, round_: int) -> Weights:
+        """Return the weights after one round of local training. `weights` is not changed."""
+        seed = derive_seed(settings.train.seed, client, round_) % _SEEDS
+        train = settings.train.for_round(round_, settings.rounds)
+        config = {name: getattr(train, name) for name in type(train).model_fields} | {"round": round_, "seed": seed}
+        _seed_globals(seed)
+        with self.running("train()"):
+            trained = as_weights(self.module.train(_copy(weights), source, config), f"{self.path}: train()")
+            return conform_weights(
+                trained,
+                weights,
+                f"{self.path}: train() returned other arrays than it was given",
+                "return every array under its name and in its shape",
+            )
+
+    @property
+    def can_evaluate(self) -> bool:
+        """Whether the task has an evaluate()."""
+        return callable(getattr(self.module, "evaluate", None))
+
+    def evaluate(self, weights: Weights, source: str, split: str) -> tuple[Metrics, int] | None:
+        """Return the metrics and the row count of "validation" or "test"; None if there are no such rows."""
+        if not self.can_evaluate:
+            return None
+        with self.running(f"evaluate(weights, {source!r}, {split!r})"):
+            match self.module.evaluate(_copy(weights), source, split):
+                case None | (_, 0):
+                    return None
+                case (Mapping() as metrics, int() | np.integer() as rows) if rows > 0:
+                    return {str(name): float(value) for name, value in metrics.items()}, int(rows)
+        raise TaskError(
+            f"{self.path}: evaluate() must return the metrics and the number of rows, such as "
+            '({"accuracy": 0.9}, 120), or None'
+        )
+
+    def score(self, weights: Weights, source: str, split: str) -> Scores | None:
+        """Return the finite metrics of `evaluate`. They have no intervals, as only the task sees single rows."""
+        if (result := self.evaluate(weights, source, split)) is None:
+            return None
+        metrics, rows = result
+        return Scores(rows=rows, metrics={name: value for name, value in metrics.items() if isfinite(value)})
+
+    def load_model(self, model: bytes) -> Any:
+        """Return what the task's load_model() makes of a model file; without one, the arrays by name."""
+        weights = _copy(self.read_weights(model))
+        with self.running("load_model()"):
+            return self.module.load_model(weights) if hasattr(self.module, "load_model") else weights
+
+    def refuse_unsupported(self, settings: FederationSettings) -> None:
+        """Raise UnsupportedModel for settings that need a bound on the effect of one row."""
+        if settings.guarantee is not None and settings.guarantee.unit != "client":
+            raise UnsupportedModel(
+                f'{self.path}: privacy.unit = "{settings.guarantee.unit}" must bound the effect of one row, which is '
+                'impossible in a NumPy task\'s own train(): set mechanism = "ornstein-uhlenbeck" and unit = "client", '
+                "which protects the update as a whole, or use a PyTorch task or a table model"
+            )
+
+    @contextmanager
+    def running(self, call: str) -> Iterator[None]:
+        """Run the task's code. Its `numpy.seterr` is undone: clipping must not raise at a value that rows decide."""
+        with blame_task(self.path, call), np.errstate(call=np.geterrcall(), **np.geterr()):
+            yield
+
+
+def load_array_task(path: Path, table: Table | None = None) -> ArrayTask:
+    """Return the NumPy task in the Python file `path`; raises TaskError."""
+    name = f"fedbucket_task_{path.stem}"
+    spec = importlib.util.spec_from_file_location(name, path)
+    if spec is None or spec.loader is None or not path.is_file():
+        raise TaskError(f"{path}: expected a Python file with initial_weights() and train()")
+    module = sys.modules[name] = importlib.util.module_from_spec(spec)
+    module.__dict__["TABLE"] = table
+    task = ArrayTask(path, module)
+    with task.running("importing it"):
+        spec.loader.exec_module(module)
+    if missing := [name for name in _REQUIRED if not callable(getattr(module, name, None))]:
+        raise TaskError(f"{path}: expected functions initial_weights() and train(); {' and '.join(missing)} missing")
+    return task
+
+
+def array_task_of(functions: Mapping[str, Callable[..., Any]]) -> ArrayTask:
+    """Return the NumPy task that is made of `functions`, named as in a task file; raises TaskError."""
+    if not set(_REQUIRED) <= set(functions) <= {*_REQUIRED, *_OPTIONAL} or not all(map(callable, functions.values())):
+        raise TaskError(
+            'tasks: expected the functions "initial_weights" and "train", and optionally "evaluate" and "load_model", '
+            f"got {sorted(functions)}"
+        )
+    module = ModuleType("tasks")
+    module.__dict__.update(functions)
+    code = getattr(functions["train"], "__code__", None)
+    return ArrayTask(Path(code.co_filename if code else "tasks"), module)
+
+
+def dump_initial_model(task: ArrayTask, settings: FederationSettings, given: Weights | None = None) -> bytes:
+    """Return global model 0: the task's initial weights, or `given` ones, which are taken in order if unnamed.
+
+    Raises:
+        TaskError: the task failed, or the given weights are another model's.
+        UnsupportedModel: clients would refuse these settings.
+    """
+    task.refuse_unsupported(settings)
+    weights = task.initial_weights(settings.train.seed)
+    if given is not None:
+        numbered = {f"arr_{index}": name for index, name in enumerate(weights)}
+        if given.keys() == numbered.keys() != weights.keys():
+            given = {name: given[number] for number, name in numbered.items()}
+        problem = f"the given weights are not those of initial_weights() in {task.path}"
+        weights = conform_weights(given, weights, problem, "expected a file with the same names and shapes")
+        if unfit := list_non_finite(weights):
+            raise TaskError(f"{problem}: {unfit} are too large for their dtype")
+    return layout.dump(weights, {"federation": settings.name, "round": "0"})
+
+
+def _seed_globals(seed: int) -> None:
+    random.seed(seed)
+    np.random.seed(seed)  # noqa: TID251
+
+
+def _copy(weights: Weights) -> Weights:
+    return {name: array.copy() for name, array in weights.items()}

@@ -1,0 +1,138 @@
+"""A client's rounds with a NumPy task, and their preflight."""
+
+import logging
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.consent import agreed
+from fedbucket.client.data import client_source
+from fedbucket.client.preflight import Looked
+from fedbucket.client.update import Learned
+from fedbucket.exchange.errors import FedbucketError, InvalidTensorFile, TaskError
+from fedbucket.exchange.records import Metrics
+from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings, Table
+from fedbucket.exchange.visible import visible
+from fedbucket.learners.arrays.task import ArrayTask, load_array_task
+from fedbucket.learners.arrays.weights import Weights, floating, is_unchanged, list_non_finite
+from fedbucket.learners.built_in import task_file
+from fedbucket.learners.task_code import drop_undefined_metrics, refuse_unfit_metrics
+
+log = logging.getLogger(__name__)
+
+
+class ArrayTraining:
+    """A client's `Learn` for NumPy tasks.
+
+    Args:
+        folder: what the task's and the data's paths are relative to.
+        cache: a folder for data that lie in a bucket.
+        load: returns the task of a path, for the agreed [table].
+    """
+
+    def __init__(
+        self,
+        settings: ClientSettings,
+        folder: Path,
+        cache: Path | None = None,
+        load: Callable[[Path, Table | None], ArrayTask] = load_array_task,
+    ) -> None:
+        self._settings = settings
+        self._folder = folder
+        self._cache = cache
+        self._load = load
+        self._tasks: dict[tuple[str, str], ArrayTask] = {}
+
+    def __call__(self, assignment: Assignment, /) -> Learned:
+        """Train from the assignment's model. Under differential privacy, no row can make this raise.
+
+        Raises:
+            TaskError: the task cannot be loaded, has another model, or failed without differential privacy.
+            InvalidTensorFile: the model holds values that are not finite.
+            UnsupportedModel: the settings protect single rows.
+        """
+        settings = assignment.settings
+        task = self._task(assignment.agreement, settings)
+        task.refuse_unsupported(settings)
+        before = task.read_weights(assignment.model)
+        if unfit := list_non_finite(before):
+            raise InvalidTensorFile(f"the global model has values that are not finite in {unfit}; nothing was learned")
+        source = client_source(self._folder, self._settings, self._cache)
+        try:
+            metrics = self._share_metrics(task, before, source, settings)
+        except FedbucketError as error:
+            self._tolerate(error, assignment, source, "no metrics are shared")
+            metrics = {}
+        try:
+            after = task.train(before, source, settings, self._settings.id, assignment.round)
+        except FedbucketError as error:
+            self._tolerate(error, assignment, source, "the update counts as 0 and is charged")
+            after = before
+        if list_non_finite(after):
+            log.warning("%s: train() returned weights that are not finite: look for NaN in the data", self._settings.id)
+        if assignment.mechanism is None and settings.secure_aggregation is None:
+            return Learned({}, metrics, weights=floating(after))
+        with np.errstate(all="ignore"):  # the mechanism replaces a difference that is not finite by 0
+            difference = {
+                name: np.asarray(np.subtract(array, before[name], dtype=np.float64))
+                for name, array in floating(after).items()
+            }
+        return Learned(difference, metrics)
+
+    def look(self, settings: FederationSettings) -> Looked:
+        """Train once from the task's own initial weights. Rows decide the outcome, so only a person may run this.
+
+        Raises:
+            TaskError: train() or evaluate() fails, or train() changes nothing or returns unusable weights.
+            UnsupportedModel: the settings protect single rows.
+        """
+        task = self._task(agreed(self._settings, settings.name), settings)
+        task.refuse_unsupported(settings)
+        source = client_source(self._folder, self._settings, self._cache)
+        before = task.initial_weights(settings.train.seed)
+        after = task.train(before, source, settings, self._settings.id, 0)
+        if unfit := list_non_finite(after):
+            raise TaskError(
+                f"{task.path}: train() returned NaN or infinity in {unfit}: look for NaN in the data, or use a smaller "
+                "learning rate; nothing was charged"
+            )
+        if is_unchanged(after, before):
+            raise TaskError(
+                f"{task.path}: train() changed no weight, so the federation would learn nothing. Return the trained "
+                "arrays; nothing was charged"
+            )
+        task.evaluate(after, source, "validation")
+        if not self._share_metrics(task, after, source, settings) and settings.stop.patience is not None:
+            notes = ["evaluate() gives no validation metrics, so this client does not count in early stopping"]
+        else:
+            notes = []
+        return Looked(notes, {name: array.shape for name, array in before.items()}, None)
+
+    def _share_metrics(self, task: ArrayTask, weights: Weights, source: str, settings: FederationSettings) -> Metrics:
+        if settings.metrics.share == "none" or (result := task.evaluate(weights, source, "validation")) is None:
+            return {}
+        refuse_unfit_metrics(task, result[0], settings.stop, "evaluate()")
+        return drop_undefined_metrics(result[0], self._settings.id)
+
+    def _tolerate(self, error: FedbucketError, assignment: Assignment, source: str, consequence: str) -> None:
+        """Log a failure of the task under differential privacy, and raise it otherwise.
+
+        A parent can choose weights at which one row makes the task fail. A missing update would reveal that row.
+        """
+        if assignment.mechanism is None or _cannot_open(error.__cause__, source):
+            raise error
+        log.error("%s: round %d: %s: %s", self._settings.id, assignment.round, consequence, visible(str(error)))
+
+    def _task(self, agreement: Agreement, settings: FederationSettings) -> ArrayTask:
+        if (key := (settings.name, agreement.task)) not in self._tasks:
+            self._tasks[key] = self._load(task_file(self._folder, agreement.task), settings.table)
+        return self._tasks[key]
+
+
+def _cannot_open(error: BaseException | None, source: str) -> bool:
+    """Return whether the client's data file itself is missing or forbidden, which no row decides."""
+    if not isinstance(error, FileNotFoundError | PermissionError):
+        return False
+    return str(error.filename) == source or str(error) == f"{source} not found."  # the latter is numpy.loadtxt's

@@ -1,0 +1,60 @@
+"""Checks of the named arrays that a NumPy task returns or is given."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.visible import visible
+
+Weights = dict[str, NDArray[Any]]
+
+_WIDEST = 8  # bytes of a number in a weight file
+
+
+def as_weights(value: Any, call: str) -> Weights:
+    """Return copies of the arrays that `call` returned; raises TaskError unless they are real numbers by name."""
+    if not isinstance(value, Mapping) or not all(isinstance(name, str) for name in value):
+        raise TaskError(f'{call} returned {type(value).__name__}, expected arrays by name: {{"coef": array}}')
+    weights = {name: np.array(each) for name, each in value.items()}
+    if unfit := [name for name, each in weights.items() if each.dtype.kind not in "biuf" or each.itemsize > _WIDEST]:
+        raise TaskError(f"{call} returned something other than real numbers of at most 64 bits in {unfit}")
+    return weights
+
+
+def conform_weights(weights: Weights, like: Weights, problem: str, remedy: str) -> Weights:
+    """Return `weights` in the order and dtypes of `like`. Values beyond a dtype become infinite.
+
+    Raises:
+        TaskError: names, shapes or kinds of number differ. The message lists them between `problem` and `remedy`.
+    """
+    if differences := list(_describe_differences(weights, like)):
+        raise TaskError("\n".join([f"{problem}:", *differences, remedy]))
+    with np.errstate(all="ignore"):
+        return {name: weights[name].astype(each.dtype, copy=False) for name, each in like.items()}
+
+
+def floating(weights: Weights) -> Weights:
+    """Return the arrays that are trained. Integer arrays stay as they are in global model 0."""
+    return {name: array for name, array in weights.items() if array.dtype.kind == "f"}
+
+
+def list_non_finite(weights: Weights) -> list[str]:
+    """Return the names of the arrays that hold NaN or infinity."""
+    return [name for name, array in weights.items() if not np.isfinite(array).all()]
+
+
+def is_unchanged(weights: Weights, before: Weights) -> bool:
+    """Return whether every trained array equals that of `before`."""
+    return all(np.array_equal(array, before[name]) for name, array in floating(weights).items())
+
+
+def _describe_differences(weights: Weights, like: Weights) -> Iterator[str]:
+    for name in sorted(weights.keys() | like.keys()):
+        got, expected = (each[name].shape if name in each else "absent" for each in (weights, like))
+        if got != expected:
+            yield f"  {visible(name)}: expected {expected}, got {got}"
+        elif (weights[name].dtype.kind == "f") != (like[name].dtype.kind == "f"):
+            yield f"  {visible(name)}: expected {like[name].dtype}, got {weights[name].dtype}"

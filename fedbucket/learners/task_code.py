@@ -1,0 +1,89 @@
+"""What all kinds of task share: running a user's module, seeding it, and checking the metrics that it returns."""
+
+import hashlib
+import logging
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout
+from math import isnan
+from pathlib import Path
+from typing import Protocol
+
+from fedbucket.exchange.errors import FedbucketError, TaskError
+from fedbucket.exchange.records import LARGEST_METRIC, MAX_METRIC_NAME, MAX_METRICS, Metrics
+from fedbucket.exchange.settings import StopSettings
+from fedbucket.exchange.visible import visible
+
+log = logging.getLogger(__name__)
+
+
+class HasPath(Protocol):
+    """A task of any kind."""
+
+    @property
+    def path(self) -> Path:
+        """Where its code is, for messages."""
+
+
+def derive_seed(*parts: str | int) -> int:
+    """Return a seed of 63 bits that depends on all of `parts`, and on nothing else."""
+    text = "/".join(map(str, parts))
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") >> 1
+
+
+@contextmanager
+def blame_task(path: Path, call: str) -> Iterator[None]:
+    """Turn whatever the code in `path` raises into a TaskError that names its line.
+
+    What the task prints goes to standard error: the results of a command, say, are JSON and nothing else.
+    """
+    try:
+        with redirect_stdout(sys.stderr):
+            yield
+    except FedbucketError:
+        raise  # our own: it is a TaskError already, or not the task's fault
+    except (Exception, SystemExit) as error:  # a task that calls exit() would end its process without a word
+        raise TaskError(
+            f"{path}: {call} raised {type(error).__name__}: {error}{_place(error, path)}{_beside(error, path)}"
+        ) from error
+
+
+def drop_undefined_metrics(metrics: Metrics, client: str) -> Metrics:
+    """Return the metrics without those that are NaN, such as an AUC of rows with one class, and log which."""
+    if undefined := sorted(name for name, value in metrics.items() if isnan(value)):
+        log.warning("%s: not shared, as undefined on its validation rows: %s", client, visible(", ".join(undefined)))
+    return {name: value for name, value in metrics.items() if name not in undefined}
+
+
+def refuse_unfit_metrics(task: HasPath, metrics: Metrics, stop: StopSettings, call: str = "metrics()") -> None:
+    """Raise TaskError, before anything is charged, for metrics for which the parent would reject the update.
+
+    The same holds for metrics without the one by which the federation stops.
+    """
+    if metrics and stop.patience is not None and stop.metric not in metrics:
+        raise TaskError(
+            f"{task.path}: {call} gave {sorted(metrics)}; expected {stop.metric!r} among them, which early "
+            "stopping uses (stop.metric)"
+        )
+    unfit = {
+        name: value for name, value in metrics.items() if abs(value) >= LARGEST_METRIC or len(name) > MAX_METRIC_NAME
+    }
+    if unfit or len(metrics) > MAX_METRICS:
+        raise TaskError(
+            f"{task.path}: {call} gave {unfit or len(metrics)}, expected numbers below {LARGEST_METRIC:g} in "
+            f"magnitude, at most {MAX_METRICS}, with names of at most {MAX_METRIC_NAME} characters: these are shared"
+        )
+
+
+def _place(error: BaseException, path: Path) -> str:
+    lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename) == path]
+    return f" (line {lines[-1]})" if lines else ""
+
+
+def _beside(error: BaseException, path: Path) -> str:
+    """Return what to do where a task imports a module that lies beside it."""
+    name = (error.name or "").partition(".")[0] if isinstance(error, ModuleNotFoundError) else ""
+    if not name or not any((path.parent / found).exists() for found in (f"{name}.py", name)):
+        return ""
+    return f"; a task is one file, also in the cloud: put the code of {name} into it, or install {name} as a package"

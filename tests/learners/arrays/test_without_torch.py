@@ -1,0 +1,138 @@
+"""The scikit-learn template from `new` to `load`, in processes that cannot import torch."""
+
+import json
+import os
+import subprocess
+import sys
+from zipfile import ZipFile
+
+import numpy as np
+import pytest
+
+import fedbucket
+from examples.masked import mask
+from fedbucket.operations.packaging import package
+from fedbucket.scaffold import new_federation
+from fedbucket.scaffold.templates import TEMPLATES
+from tests.support.patience import PATIENCE
+
+pytestmark = pytest.mark.lengthy
+
+# `sys.modules["torch"] = None` would not do: SciPy takes any entry there for the module.
+NO_TORCH = """
+import sys
+from importlib.machinery import PathFinder
+
+class WithoutTorch(PathFinder):
+    @classmethod
+    def find_spec(cls, name, path=None, target=None):
+        return None if name in ("torch", "dp_accounting") else super().find_spec(name, path, target)
+
+sys.meta_path[sys.meta_path.index(PathFinder)] = WithoutTorch
+"""
+PRELUDE = """
+import json, os
+from importlib.util import find_spec
+from pathlib import Path
+from click.testing import CliRunner
+import fedbucket
+from fedbucket.commands import main
+
+assert find_spec("torch") is None
+
+def cli(*words):
+    done = CliRunner().invoke(main, words, catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    return done.stdout
+"""
+RUN = """
+cli("new", "risk", "--template", "sklearn")
+cli("run", "risk/federation.toml", "--rounds", "4", "--out", "run")
+model = fedbucket.load("run/model.safetensors", "risk/task.py")
+print(json.dumps(model.predict([[-2, 0, 0, 0, 0, 0, 0, 2], [2, 0, 0, 0, 0, 0, 0, -2]]).tolist()))
+"""
+DEPLOY = """
+from fedbucket.aggregator import rounds
+from fedbucket.exchange.settings import read_federation
+from fedbucket.exchange.stores import open_store
+
+parent, clients = Path("parent").resolve().as_uri(), sorted(Path("risk/clients").glob("*.toml"))
+cli("start", "risk/federation.toml", "--parent", parent, "--task", "risk/task.py")
+pin = read_federation(Path("risk/federation.toml")).sha256
+for file in clients:
+    state = Path(file.stem).resolve().as_uri()
+    agreement = f'[[agreement]]\\nparent = "{parent}"\\nsettings_sha256 = "{pin}"'
+    file.write_text(f'state = "{state}"\\n' + file.read_text().replace("[[agreement]]", agreement))
+    cli("privacy", "open", str(file))
+    cli("client", "run", str(file), "--once")
+rounds.sweep(rounds.Parent(open_store(parent), open_store, 540), "00000000")
+assert "local-only" in cli("client", "evaluate", str(clients[0]))
+print(json.dumps(json.loads(cli("client", "evaluate", str(clients[0]), "--json"))))
+"""
+
+
+def run_without_torch(folder, script):
+    (folder / "sitecustomize.py").write_text(NO_TORCH)
+    options = {"cwd": folder, "env": os.environ | {"PYTHONPATH": str(folder)}, "timeout": PATIENCE}
+    done = subprocess.run([sys.executable, "-c", PRELUDE + script], capture_output=True, text=True, **options)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def write_template(folder, rounds, private=False):
+    new_federation(folder, TEMPLATES["sklearn"])
+    settings = (folder / "federation.toml").read_text().replace("rounds = 10", f"rounds = {rounds}")
+    if private:
+        terms = 'unit = "client"\nepsilon = 1000\ndelta = 1e-5\n'
+        settings = settings.replace('mechanism = "none"', f'mechanism = "ornstein-uhlenbeck"\n{terms}clip_norm = 1')
+        settings += '\n[strategy]\nname = "fedavg"\nweights = "uniform"\n'
+        for file in folder.glob("clients/*.toml"):
+            own = file.read_text().replace('["none"]', '["ornstein-uhlenbeck"]\nmax_epsilon = 1000')
+            file.write_text(f'{own}[budget]\nadjacency = "replace-one"\n{terms}')
+    (folder / "federation.toml").write_text(settings)
+    return folder / "federation.toml"
+
+
+def test_the_template_runs_and_loads_without_torch(tmp_path):
+    assert run_without_torch(tmp_path, RUN) == [1, 0]
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["federated_accuracy"] > 0.85
+    assert len(summary["alone"]) == len(summary["by_client"]) == 3
+    assert summary["pooled_accuracy"] is None
+    assert "Significance was not tested" in (tmp_path / "run/report.html").read_text()
+
+
+def test_deployed_clients_train_privately_and_evaluate_without_torch(tmp_path):
+    write_template(tmp_path / "risk", rounds=1, private=True)
+    worth = run_without_torch(tmp_path, DEPLOY)
+    assert worth["round"] == 1
+    assert worth["federated"]["metrics"]["accuracy"] > 0.7
+    assert worth["alone"]["rows"] == worth["federated"]["rows"]
+
+
+@pytest.mark.parametrize("private", [False, True])
+def test_secure_aggregation_gives_the_plain_average_up_to_noise(tmp_path, private):
+    def train(settings):
+        return fedbucket.run(settings, out=settings.parent / "run", simulate=True, baselines=False).model().coef_
+
+    masked = write_template(tmp_path / "masked", rounds=1, private=private)
+    mask(masked, colluding=0)
+    plain = train(write_template(tmp_path / "plain", rounds=1))
+    distance = np.linalg.norm(train(masked) - plain) / np.linalg.norm(plain)
+    assert (1e-3 < distance < 0.6) if private else (distance < 1e-4)
+
+
+def test_functions_can_stand_in_for_the_task_file(tmp_path):
+    settings = write_template(tmp_path / "risk", rounds=2)
+    (tmp_path / "risk/local.toml").unlink()
+    tasks = {"initial_weights": lambda: {"w": np.zeros(1)}, "train": lambda weights, *_: {"w": weights["w"] + 1}}
+    assert fedbucket.run(settings, tasks, out=tmp_path / "run").model()["w"] == pytest.approx([2])
+
+
+@pytest.mark.parametrize("cloud", ["gcp", "azure"])
+def test_a_package_requires_torch_only_for_a_pytorch_task(tmp_path, cloud):
+    arrays = write_template(tmp_path / "risk", rounds=1).with_name("task.py")
+    (tmp_path / "net.py").write_text("def model(): ...\ndef data(source, split): ...")
+    for tasks, expected in ([arrays], False), ([arrays, tmp_path / "net.py"], True):
+        with ZipFile(package(cloud, tmp_path / "dist", tasks)[1]) as client:
+            assert ("torch==" in client.read("requirements.txt").decode()) is expected
