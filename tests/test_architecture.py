@@ -360,7 +360,12 @@ def libraries() -> dict[str, set[str]]:
 def test_every_module_starts_with_what_its_own_role_installs() -> None:
     """Also whatever it imports in its turn: `pip install .` must start the command line."""
     needed, modules = libraries(), dict(graph())
-    for copied in ("lora_text_task", "flower_task", "sklearn_task"):  # not imported here; its user has what it needs
+    for copied in (
+        "lora_text_task",
+        "flower_task",
+        "flower_numpy_task",
+        "sklearn_task",
+    ):  # not imported here; its user has what it needs
         del modules[f"fedbucket.scaffold.{copied}"]
     wrong = {
         module: sorted(missing)

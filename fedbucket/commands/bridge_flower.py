@@ -22,8 +22,8 @@ def command(app: str, out: Path) -> None:
     """Wrap a Flower ClientApp as a task.
 
     MODULE:APP names the app as in pyproject.toml, such as quickstart.client_app:app. Run this in the folder of that
-    pyproject.toml: its run config is copied into the task. Such a task supports differential privacy only with unit
-    "client".
+    pyproject.toml: its run config is copied into the task. A NumPyClient becomes a NumPy task, which needs no PyTorch.
+    Differential privacy is supported only with unit "client".
     """
     with plain_errors():
         task = flower_task(app, Path("pyproject.toml"))

@@ -15,6 +15,10 @@ MODULE, APP = "$module", "$app"
 RUN_CONFIG = tomllib.loads(r"""
 $config
 """)
+# What the ServerApp sent with the weights, besides the round's number.
+TRAIN_CONFIG = tomllib.loads(r"""
+$train_config
+""")
 
 code = import_module(MODULE)
 
@@ -22,8 +26,9 @@ code = import_module(MODULE)
 def model() -> torch.nn.Module:
     """Return the one model that the app's module knows; put yours here if it knows several."""
     kinds = [each for each in vars(code).values() if isinstance(each, type) and issubclass(each, torch.nn.Module)]
-    (kind,) = kinds
-    return kind()
+    if len(kinds) != 1:
+        raise ValueError(f"{MODULE} has {len(kinds)} PyTorch model classes, expected one: return your model here")
+    return kinds[0]()
 
 
 def data(source: str, split: str) -> None:
@@ -34,8 +39,13 @@ def train(model: torch.nn.Module, source: str, round_: int) -> None:
     """Train `model` in place, as the app does."""
     node_config = tomllib.loads("\n".join(source.split()))
     context = Context(run_id=1, node_id=1, node_config=node_config, state=RecordDict(), run_config=RUN_CONFIG)
-    config = ConfigRecord({**RUN_CONFIG, "server-round": round_ + 1})
+    rounds = dict.fromkeys(["server-round", "server_round", "current_round"], round_ + 1)
+    config = ConfigRecord(RUN_CONFIG | rounds | TRAIN_CONFIG)
     content = RecordDict({"arrays": ArrayRecord(model.state_dict()), "config": config})
     metadata = Metadata(1, "", 1, 1, "", "", time.time(), DEFAULT_TTL, message_type="train")  # of run 1 and node 1
-    reply = getattr(code, APP)(Message(content=content, metadata=metadata), context)
+    try:
+        reply = getattr(code, APP)(Message(content=content, metadata=metadata), context)
+    except KeyError as error:
+        remedy = "if it is a setting, add it to TRAIN_CONFIG, RUN_CONFIG or the client's `data`"
+        raise LookupError(f"{error}: {remedy}") from error
     model.load_state_dict(reply.content["arrays"].to_torch_state_dict())

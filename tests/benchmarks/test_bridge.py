@@ -1,12 +1,35 @@
 """Flower's own quickstart as a client's task. Flower is installed for it: slow."""
 
+import json
+import os
+import subprocess
+import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
-from benchmarks.training.bridge import accuracies
+from benchmarks.environments import flower_simulation_python
+from benchmarks.training.bridge import CLIENTS, accuracies, write_federation
+from fedbucket.exchange.weights import layout
 
 ROOT = Path(__file__).parents[2]
+NUMPY_CLIENT = """
+import numpy as np
+from flwr.client import ClientApp, NumPyClient
+
+class Site(NumPyClient):
+    def get_parameters(self, config):
+        return [np.full(1, float(index)) for index in range(12)]
+
+    def fit(self, parameters, config):
+        return [each + config["lr"] * config["server_round"] for each in parameters], 1, {}
+
+    def evaluate(self, parameters, config):
+        return float(parameters[10][0]), 7, {"note": "text"}
+
+app = ClientApp(lambda context: Site().to_client())
+"""
 
 
 @pytest.mark.slow
@@ -14,3 +37,20 @@ def test_flowers_quickstart_learns_here_what_it_learns_in_flowers_simulation(tmp
     found = accuracies(tmp_path, ROOT / ".cache" / "benchmarks", rounds=6)
     assert found["fedbucket"] > 0.9
     assert found["fedbucket"] == pytest.approx(found["flower"], abs=0.05)
+
+
+@pytest.mark.slow
+def test_a_numpy_client_trains_with_the_servers_config_and_keeps_its_order(tmp_path, monkeypatch):
+    python = sys.executable if find_spec("flwr") else flower_simulation_python(ROOT / ".cache" / "benchmarks")
+    monkeypatch.chdir(tmp_path)
+    Path("quickstart").mkdir()
+    Path("quickstart/client_app.py").write_text(NUMPY_CLIENT)
+    Path("pyproject.toml").write_text("[tool.flwr.app.config]\nlearning-rate = 0.5\n")
+    write_federation(Path("federation"), rounds=2)
+    path = os.pathsep.join([str(tmp_path), str(ROOT), os.environ.get("PYTHONPATH", "")])
+    command = [python, "-m", "fedbucket", "run", "federation/federation.toml", "--out", "run"]
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, check=True)
+    weights = layout.load(Path("run/model.safetensors").read_bytes())
+    assert [weights[f"arr_{index}"][0] - index for index in range(12)] == pytest.approx([1.5] * 12)
+    clients = json.loads(Path("run/summary.json").read_text())["by_client"].values()
+    assert [each["metrics"]["federated"] for each in clients] == [{"loss": pytest.approx(11.5)}] * CLIENTS

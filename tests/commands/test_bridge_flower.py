@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from fedbucket.learners.arrays.kind import is_array_task
 from tests.runs.recorded_runs import said
 
 PROJECT = """
@@ -57,3 +58,46 @@ def test_whoever_is_in_another_folder_is_told_where_to_go() -> None:
 def test_what_names_no_app_is_refused(app: str) -> None:
     assert "expected MODULE:APP, such as quickstart.client_app:app" in said("bridge", "flower", app, status=1)
     assert not Path("task.py").exists()
+
+
+def bridge(client, server=""):
+    """Return the source of the task for an app, and its TRAIN_CONFIG."""
+    Path("pyproject.toml").write_text(PROJECT + '[tool.flwr.app.components]\nserverapp = "my_server:app"\n')
+    Path("my_client.py").write_text(client)
+    Path("my_server.py").write_text(server)
+    said("bridge", "flower", "my_client:app")
+    task = Path("task.py").read_text()
+    (config,) = (line.value for line in ast.parse(task).body if ast.unparse(line).startswith("TRAIN_CONFIG = "))
+    return task, eval(ast.unparse(config), {"tomllib": tomllib})
+
+
+@pytest.mark.parametrize(
+    ("client", "is_numpy"),
+    [
+        ("app = ClientApp(client_fn=make)", True),
+        ("app = flwr.client.ClientApp(make)", True),
+        ("class app(fl.client.NumPyClient): ...", True),
+        ("app = ClientApp(mods=[])\n@app.train()\ndef train(message, context): 'no NumPyClient'", False),
+    ],
+)
+def test_a_numpy_client_becomes_a_numpy_task(client, is_numpy):
+    task, _ = bridge(client)
+    assert is_array_task(Path("task.py")) is is_numpy
+    assert ("import torch" in task) is not is_numpy
+
+
+@pytest.mark.parametrize(
+    ("server", "expected"),
+    [
+        ("", {"learning_rate": 0.01}),
+        ("rate: float = context.run_config['local-epochs']\nstart(train_config=Record({'learning_rate': rate}))",
+         {"learning_rate": 2}),
+        ("def fit_config(n):\n  return {'learning_rate': 0.3, 'n': n}\nFedAvg(on_fit_config_fn=fit_config)",
+         {"learning_rate": 0.3}),
+        ("FedAvg(on_fit_config_fn=lambda n: {'learning_rate': 0.3 / n})", {}),
+    ],
+)  # fmt: skip
+def test_the_servers_config_is_inferred_or_asked_for(server, expected, caplog):
+    _, config = bridge("rate = message.content['config']['learning_rate']", server)
+    assert config == expected
+    assert ("the app reads learning_rate" in caplog.text) is (not expected)
