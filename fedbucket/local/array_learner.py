@@ -16,7 +16,7 @@ from fedbucket.learners.arrays.evaluation import train_local_only
 from fedbucket.learners.arrays.task import ArrayTask, array_task_of, dump_initial_model, load_array_task
 from fedbucket.learners.arrays.training import ArrayTraining
 from fedbucket.learners.arrays.weights import Weights
-from fedbucket.learners.scores import Places
+from fedbucket.learners.scores import Places, Scores
 from fedbucket.local.common_test_set import open_test_source
 from fedbucket.local.learner import Functions, Learner
 from fedbucket.operations.start import given_weights
@@ -90,7 +90,7 @@ class ArrayLearner(Learner):
     def _score(self, weights: Weights, clients: list[str]) -> Places:
         test = open_test_source(self._federation, self._run)
         sources = ({} if test is None else {"": test}) | {client: self._source(client) for client in clients}
-        places = {}
+        places: dict[str, Scores] = {}
         for place, source in sources.items():
             try:
                 scores = self._task(place or self._first).score(weights, source, "validation" if place else "test")

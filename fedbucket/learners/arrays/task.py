@@ -131,7 +131,7 @@ class ArrayTask:
     @contextmanager
     def running(self, call: str) -> Iterator[None]:
         """Run the task's code. Its `numpy.seterr` is undone: clipping must not raise at a value that rows decide."""
-        with blame_task(self.path, call), np.errstate(call=np.geterrcall(), **np.geterr()):
+        with blame_task(self.path, call), np.errstate(**np.geterr()):
             yield
 
 

@@ -11,9 +11,13 @@ import pytest
 
 import fedbucket
 from examples.masked import mask
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.weights import layout
 from fedbucket.operations.packaging import package
 from fedbucket.scaffold import new_federation
 from fedbucket.scaffold.templates import TEMPLATES
+from tests.support.member_folders import MemberFolders
 from tests.support.patience import PATIENCE
 
 pytestmark = pytest.mark.lengthy
@@ -136,3 +140,19 @@ def test_a_package_requires_torch_only_for_a_pytorch_task(tmp_path, cloud):
     for tasks, expected in ([arrays], False), ([arrays, tmp_path / "net.py"], True):
         with ZipFile(package(cloud, tmp_path / "dist", tasks)[1]) as client:
             assert ("torch==" in client.read("requirements.txt").decode()) is expected
+
+
+def test_members_without_torch_approve_and_run_a_study(tmp_path, monkeypatch):
+    for module in ("client.deployment", "operations.member_access"):
+        monkeypatch.setattr(f"fedbucket.{module}.find_spec", lambda _: None)
+    code = b"def initial_weights(): return {'w': [0.0]}\ndef train(weights, *_): return {'w': weights['w'] + 1}\n"
+    grove = MemberFolders(tmp_path)
+    for client in ("alder", "birch"):
+        (tmp_path / client / "task.py").write_bytes(code)
+    model = layout.dump({"w": np.zeros(1)}, {"federation": "grove.first", "round": "0"})
+    grove.start(terms={"task_sha256": sha256(code)}, table=None, model=model, privacy={"mechanism": "none"})
+    for client in ("alder", "birch"):
+        approved = grove.approve(client)
+        assert approved.exit_code == 0, approved.output
+    grove.step(5)
+    assert layout.load(grove.bucket.read(str(keys.Model("grove.first", 2))))["w"] == pytest.approx([2])
