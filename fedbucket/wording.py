@@ -67,7 +67,7 @@ def better_or_worse(metric_name: str, gain: Gain) -> str:
 
 def model_label(model: str, constant: str = "constant") -> str:
     """Return the display name of a model in `summary.json`; `constant` is that of the constant baseline."""
-    return {"alone": "local-only", "constant": constant}.get(model, model)
+    return {"alone": "local-only", "personalized": "personalised", "constant": constant}.get(model, model)
 
 
 def significant(value: float, digits: int = 3) -> str:

@@ -46,6 +46,7 @@ ROLES: Mapping[str, Mapping[str, str]] = {
         "client run": "client_run",
         "client job": "client_job",
         "client evaluate": "client_evaluate",
+        "client personalize": "client_personalize",
         "client prune": "client_prune",
     },
     "Manage differential privacy": {

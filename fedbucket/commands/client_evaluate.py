@@ -69,9 +69,14 @@ def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
 
 
 def _evaluate_study(path: Path, study: str) -> Worth:
+    return _evaluate_in(*open_study(path, study), path.resolve().parent, study)
+
+
+def open_study(path: Path, study: str) -> tuple[Store, ClientSettings]:
+    """Return a study's bucket, and the member's settings with an agreement on it, for work that charges nothing."""
     from fedbucket.client.studies.terms import study_settings  # needs the extra "secure"
 
-    member, folder = open_member(path), path.resolve().parent
+    member = open_member(path)
     store = open_federation(member.client.settings, study, str(path))
     require_newest_model(store, study)
     settings, approval = read_settings(store, study), find_approval(member, study)
@@ -81,7 +86,7 @@ def _evaluate_study(path: Path, study: str) -> Worth:
     other = None  # nothing is charged, so the study's own ε can stand in for another unit's budget
     if (stated := settings.guarantee) is not None:
         other = Budget(unit=stated.unit, adjacency=stated.adjacency, epsilon=stated.epsilon, delta=stated.delta)
-    return _evaluate_in(store, study_settings(member, settings, task, other), folder, study)
+    return store, study_settings(member, settings, task, other)
 
 
 def evaluate(settings: ClientSettings, folder: Path, federation: str) -> Worth:

@@ -11,6 +11,9 @@ from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.public import newest_model
 from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.visible import visible
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.model_file import PERSONALIZED
+from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.models.files import replacing
 from fedbucket.models.site_format import list_unapplied
 from fedbucket.report.recorded import Recorded
@@ -100,7 +103,10 @@ def _export_peft(run: str, federation: str | None, out: str | None, task_path: P
             raise click.UsageError("the run has recorded no task module: name it with --task")
         task_path = run_path(run) / str(recorded_task)
     task, folder = load_task(task_path), Path(out) if out else run_path(run) / "peft"
-    load_into(module := task.model(0), Path(run).read_bytes() if is_file else model_file(run, federation))
+    weights = Path(run).read_bytes() if is_file else model_file(run, federation)
+    load_into(module := task.model(0), weights)
+    if PERSONALIZED in layout.layout_of(weights).metadata:
+        click.echo(f"privacy: {NOT_COVERED}", err=True)
     if others := save_adapter(task, module, folder):
         click.echo(f"{len(others)} trained tensors are no part of the adapter: they are in {OTHER_WEIGHTS}", err=True)
     return folder

@@ -10,14 +10,14 @@ from fedbucket.exchange.statement import SCRATCH_LEDGERS, list_subjects
 from fedbucket.exchange.visible import visible
 from fedbucket.report.assessment import describe_assessment
 from fedbucket.report.facts import Run, read
-from fedbucket.report.gains import gains_of, who_loses, worst_first
+from fedbucket.report.gains import PERSONALIZED_NOTE, gains_of, who_loses, worst_first
 from fedbucket.report.results import Result, metric_order
 from fedbucket.runs.folder import RunFolder
 from fedbucket.runs.journal import read_rounds
 from fedbucket.wording import DASH, WITHOUT_NOISE, gained, metric, model_label
 
 _MODELS = ("federated", "alone", "pooled", "constant")
-_BY_CLIENT = ("constant", "alone", "federated", "pooled")
+_BY_CLIENT = ("constant", "alone", "federated", "personalized", "pooled")
 _WIDEST = 3  # metrics side by side
 _MOST = 12  # clients whose rows a terminal has room for
 
@@ -80,23 +80,28 @@ def _worth(run: Run) -> list[str]:
         return []
     name, order = names[0], worst_first(run.by_client, names[0])
     gains = gains_of(run.by_client, name)
+    is_personalized = any("personalized" in result.values for each in order for result in each.results.values())
+    models = [model for model in _BY_CLIENT if is_personalized or model != "personalized"]
     rows = [
         [
             f"{name} by client",
             "rows",
-            *(model_label(model, run.constant) for model in _BY_CLIENT),
+            *(model_label(model, run.constant) for model in models),
             "gain over local-only",
         ]
     ]
     for each in order[:_MOST]:
         values = each.results[name].values if name in each.results else {}
-        cells = [metric(name, values[model]) if model in values else DASH for model in _BY_CLIENT]
+        cells = [metric(name, values[model]) if model in values else DASH for model in models]
         rows.append(
             [each.client, str(each.rows), *cells, gained(name, gains[each.client]) if each.client in gains else DASH]
         )
     where = "own held-out rows" if all(each.own for each in order) else "own held-out rows, or else the test set"
     more = [f"and {len(order) - _MOST} more, in the report"] if len(order) > _MOST else []
-    return [*table(rows), *more, f"Measured on each client's {where}.", *filter(None, [who_loses(run.by_client, name)])]
+    notes = [f"Measured on each client's {where}."]
+    if is_personalized:
+        notes = [f"{notes[0]} The gain is that of the federated model.", PERSONALIZED_NOTE]
+    return [*table(rows), *more, *notes, *filter(None, [who_loses(run.by_client, name)])]
 
 
 def table(rows: Sequence[Sequence[str]]) -> list[str]:

@@ -90,6 +90,10 @@ class LimitExceeded(TaskError):
     """A table is beyond a size limit. No other declaration of its format would help, so none is tried."""
 
 
+class TooFewRows(TaskError):
+    """A client has too few training rows to validate on a part of them."""
+
+
 class UnsupportedModel(TaskError):
     """A model for which the agreed privacy cannot be kept."""
 

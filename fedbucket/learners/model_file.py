@@ -11,6 +11,7 @@ from fedbucket.learners.sum_learner import State
 
 TABLE = "table"  # metadata: the agreed schema, as JSON
 PRIVACY = "privacy"  # metadata: the privacy statement
+PERSONALIZED = "personalized"  # metadata: the client to whose rows the model was adapted, without noise
 
 
 @dataclass(frozen=True)
@@ -21,11 +22,13 @@ class TableModelFile:
         table: the agreed schema, with the class names.
         state: the tensors.
         privacy: the privacy statement.
+        is_personalized: whether one client adapted it. It then has no evaluation.
     """
 
     table: Table
     state: State
     privacy: str
+    is_personalized: bool = False
 
 
 def model_file(settings: FederationSettings, state: State, metadata: Mapping[str, str]) -> bytes:
@@ -47,4 +50,4 @@ def read_model_file(data: bytes, source: str) -> TableModelFile | None:
     table = Table.from_bytes(metadata[TABLE].encode(), source)
     if mistakes := list(table.contradictions()):
         raise InvalidTensorFile(f"{source}: its schema is not valid: {'; '.join(mistakes)}")
-    return TableModelFile(table, layout.load(data), metadata.get(PRIVACY, ""))
+    return TableModelFile(table, layout.load(data), metadata.get(PRIVACY, ""), PERSONALIZED in metadata)

@@ -8,8 +8,11 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import as_completed
 from typing import Any
 
+from pydantic import Field
+
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.records import Metrics
+from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.scores import ConstantScores, Gain, Places, Scores, average, gains
 from fedbucket.local.executor import Executor, value_of
 from fedbucket.local.progress import Progress
@@ -23,12 +26,14 @@ class Comparison(Document):
 
     Attributes:
         alone: by client, of the model trained on that client's data only.
+        personalized: by client, of the last model adapted to that client's data. The models are not kept.
     """
 
     constant: dict[str, ConstantScores]
     federated: dict[str, Scores]
     pooled: dict[str, Scores]
     alone: dict[str, dict[str, Scores]]
+    personalized: dict[str, dict[str, Scores]] = Field(default_factory=dict)
 
 
 NOTHING = Comparison(constant={}, federated={}, pooled={}, alone={})
@@ -53,8 +58,13 @@ def compare(
     constant, federated = pool.submit("constant"), pool.submit("last_model", last)
     places: Places = value_of(federated)
     trained = _trained(pool, roster, show, baselines) if baselines is not None and places else {}
+    personalized = _personalize(pool, roster, last, show, baselines) if baselines is not None and places else {}
     found = Comparison(
-        constant=value_of(constant), federated=dict(places), pooled=trained.pop(_POOLED, {}), alone=trained
+        constant=value_of(constant),
+        federated=dict(places),
+        pooled=trained.pop(_POOLED, {}),
+        alone=trained,
+        personalized=personalized,
     )
     run.comparison.write_bytes(found.to_bytes())
     return found
@@ -70,6 +80,20 @@ def _trained(pool: Executor, roster: Sequence[str], show: Progress, seconds: flo
         show.say(f"local-only and pooled baselines: {number}/{len(jobs)}")
     show.end()
     return found
+
+
+def _personalize(
+    pool: Executor, roster: Sequence[str], last: int, show: Progress, seconds: float
+) -> dict[str, dict[str, Scores]]:
+    each = seconds / 2 / len(roster)  # as long as a local-only model
+    jobs = {client: pool.submit("personalized", client, last, each) for client in roster}
+    scores = {}
+    for number, (client, future) in enumerate(jobs.items(), start=1):
+        if places := value_of(future):
+            scores[client] = dict(places)
+            show.say(f"personalised models: {number}/{len(jobs)}")
+    show.end()
+    return scores
 
 
 def in_summary(found: Comparison, roster: Sequence[str]) -> dict[str, Any]:
@@ -93,7 +117,12 @@ def in_summary(found: Comparison, roster: Sequence[str]) -> dict[str, Any]:
         },
         "gains": {name: _gains(federated, scores) for name, scores in others.items() if federated and scores},
         "by_client": {client: row for client in roster if (row := _client(found, client))},
-    }
+    } | _summarize_personalized(found)
+
+
+def _summarize_personalized(found: Comparison) -> dict[str, Any]:
+    on_test_set = {client: places[""].metrics for client, places in found.personalized.items() if "" in places}
+    return {"personalized": {"privacy": NOT_COVERED, "test_metrics": on_test_set}} if found.personalized else {}
 
 
 def _client(found: Comparison, client: str) -> dict[str, Any] | None:
@@ -103,13 +132,14 @@ def _client(found: Comparison, client: str) -> dict[str, Any] | None:
         return None
     alone = found.alone.get(client, {}).get(place)
     models = {"constant": found.constant.get(place), "alone": alone, "federated": federated}
+    models["personalized"] = personalized = found.personalized.get(client, {}).get(place)
     models["pooled"] = found.pooled.get(place)
     return {
         "rows": federated.rows,
         "own": place == client,
         "metrics": {name: scores.metrics for name, scores in models.items() if scores},
         "gains": _gains(federated, alone) if alone else {},
-    }
+    } | ({"personalized_gains": _gains(personalized, alone)} if personalized and alone else {})
 
 
 def _metrics(scores: Scores | None) -> Metrics | None:

@@ -53,6 +53,10 @@ class Learner(ABC):
     def baseline(self, clients: list[str], seconds: float) -> Places:
         """Return the scores of one model trained on the data of `clients` to convergence, or for `seconds`."""
 
+    def personalized(self, client: str, round_: int, seconds: float) -> Places:
+        """Return the scores of global model `round_` after `client` personalises it; empty where it cannot."""
+        return {}
+
     def get_threads(self) -> int:
         """Return the number of threads that the learner's library computes with."""
         return 1

@@ -12,7 +12,7 @@ from fedbucket.client.data import client_source
 from fedbucket.client.preflight import Looked
 from fedbucket.client.table_sums import TableSums
 from fedbucket.exchange import keys
-from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.errors import TaskError, TooFewRows
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.stores import ANY_SIZE
 from fedbucket.exchange.weights import layout
@@ -28,6 +28,7 @@ from fedbucket.operations.start import first_table_model
 from fedbucket.runs.folder import FederationFolder, RunFolder
 from fedbucket.tables.columns import Columns, Split, join_columns, read_split
 from fedbucket.tables.fitness import refuse_unfit
+from fedbucket.tables.training_rows import read_training_rows
 
 
 class TableLearner(Learner):
@@ -82,6 +83,22 @@ class TableLearner(Learner):
     def baseline(self, clients: list[str], seconds: float) -> Places:
         """Return the scores of the same learner without noise. It converges in a few steps, so `seconds` is unused."""
         return self._score_model(fit_without_noise(self._table, self._training(clients)), clients)
+
+    def personalized(self, client: str, round_: int, seconds: float) -> Places:
+        from fedbucket.learners.additive.personalization import personalize_additive  # imports SciPy's optimizers
+
+        if self._table.model != "additive" or (model := self._global_model(round_)) is None:
+            return {}
+        rows = self._training([client])
+        persons = np.arange(len(rows))
+        if self._table.person is not None:
+            source = client_source(self._federation.client_folder, self._federation.clients[client], self._run.data)
+            rows, persons = read_training_rows(source, self._table)
+        try:
+            tensors = personalize_additive(model, rows, persons).tensors
+        except TooFewRows:
+            return {}
+        return self._score_model(AdditiveModel.from_state(self._table, tensors), [client])
 
     def _score_model(self, model: AdditiveModel, clients: list[str]) -> Places:
         target = self._table.target

@@ -22,6 +22,7 @@ from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import (
     TaskError,
+    TooFewRows,
     TrainingPaused,
 )
 from fedbucket.exchange.records import Metrics
@@ -31,6 +32,7 @@ from fedbucket.learners.neural.baseline import as_federated, train_to_convergenc
 from fedbucket.learners.neural.evaluation import evaluate_checked, predictions
 from fedbucket.learners.neural.examples import training_data
 from fedbucket.learners.neural.local_training import LocalTraining
+from fedbucket.learners.neural.personalization import find_persons, personalize_module
 from fedbucket.learners.neural.scoring import score, score_constant
 from fedbucket.learners.neural.task import Task, first, load_task, task_of
 from fedbucket.learners.neural.weights import load_into
@@ -147,6 +149,27 @@ class TorchLearner(Learner):
                 seconds,
             )
         return self._tried(clients, lambda _, rows: score(task, module, rows))
+
+    def personalized(self, client: str, round_: int, seconds: float) -> Places:
+        task = self._task(client)
+        module, half_time = task.model(0), time.monotonic() + seconds / 2
+        try:
+            personalize_module(
+                task,
+                module,
+                self._run.parent.read(str(keys.Model(self._settings.name, round_)), limit=ANY_SIZE),
+                self._data(client),
+                persons=find_persons(task, self._source(client), self._settings.table),
+                batch_size=self._settings.train.batch_size,
+                device=self._federation.clients[client].device,
+                is_overdue=lambda: time.monotonic() > half_time,
+            )
+        except TooFewRows:
+            return {}
+        except TaskError as error:  # the run's own results stand without it
+            log.warning("the model of %s was not personalised: %s", client, error)
+            return {}
+        return self._tried([client], lambda _, rows: score(task, module, rows))
 
     def last_model(self, round_: int) -> Places:
         """Return what global model `round_` reaches."""

@@ -19,13 +19,15 @@ if TYPE_CHECKING:
 
     from fedbucket.learners.neural.task import Task
 
+_TRAINED_BY_TORCH = ("logistic", "linear", "mlp")  # their files have a schema once they are personalised
+
 Source = str | Path | Mapping[str, Callable[..., Any]]
 """A task's Python file or functions; or the settings with the [table] that the built-in task needs."""
 
 
 def model_of(weights: bytes, source: str, task: Source | Table) -> Any:
     """Return the table model in a file that has its own schema, and otherwise the task's model with its weights."""
-    if (file := read_model_file(weights, source)) is not None:
+    if (file := read_model_file(weights, source)) is not None and file.table.model not in _TRAINED_BY_TORCH:
         return build_model(file, source)
     if isinstance(task, Mapping) and is_array_task(task):
         return array_task_of(task).load_model(weights)

@@ -131,6 +131,8 @@ def build_model(file: TableModelFile, source: str, is_trained: bool = True) -> T
         return TableModel(DenseModel.from_state(table, state), file.privacy, is_trained)
     _check_tensors(state, _additive_shapes(table), table, source)
     additive = AdditiveModel.from_state(table, state)
+    if file.is_personalized:
+        return TableModel(additive, file.privacy, is_fitted=True)
     try:
         found, evaluation = tuple(list_warnings(table, state)), read_evaluation(table, state)
     except (LookupError, ValueError, TypeError) as error:

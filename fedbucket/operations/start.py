@@ -23,7 +23,7 @@ from fedbucket.exchange.weights import layout
 from fedbucket.learners.arrays.kind import is_array_task
 from fedbucket.learners.arrays.task import dump_initial_model, load_array_task
 from fedbucket.learners.built_in import BUILT_IN
-from fedbucket.learners.model_file import model_file
+from fedbucket.learners.model_file import PERSONALIZED, model_file
 from fedbucket.learners.plans import describe_plan, learner_of, unused_settings
 
 if TYPE_CHECKING:
@@ -62,6 +62,11 @@ def given_weights(path: Path) -> dict[str, NDArray[Any]]:
             weights, metadata = layout.load(data), dict(layout.layout_of(data).metadata)
     except InvalidTensorFile as error:
         raise InvalidTensorFile(f"{path}: expected a safetensors file to start from: {error}") from error
+    if PERSONALIZED in metadata:
+        raise InvalidTensorFile(
+            f"{path}: is a personalised model, which is not covered by differential privacy, and all parties can read "
+            "model 0: start from the global model"
+        )
     if unfit := [name for name, tensor in sorted(weights.items()) if not np.isfinite(tensor).all()]:
         raise InvalidTensorFile(f"{path}: expected finite weights to start from, got NaN or infinity in {unfit}")
     if not layout.count_floating(weights):

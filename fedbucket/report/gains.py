@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from statistics import fmean
 
 from fedbucket.learners.scores import Gain
 from fedbucket.report.results import ClientResult
 from fedbucket.wording import count, gained, sentence, some
+
+PERSONALIZED_NOTE = (
+    "Personalised: the federated model adapted to the client's training rows by `fedbucket client personalize`. "
+    "It is not covered by differential privacy."
+)
 
 
 def worst_first(clients: Sequence[ClientResult], metric: str) -> list[ClientResult]:
@@ -26,8 +32,25 @@ def _least(gains: Mapping[str, Gain], client: str) -> float:
 
 
 def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
-    """Say who is better off alone, those who lose most first; empty where no client was trained alone."""
-    gains = gains_of(clients, metric)
+    """Return who does better local-only, without and with personalisation; empty where no client was trained alone."""
+    federated = _describe_losers(gains_of(clients, metric), metric)
+    gains = [each.personalized_gains[metric] for each in clients if metric in each.personalized_gains]
+    if not federated or not gains:
+        return federated
+    losers = [gain for gain in gains if gain.gain < 0]
+    is_tested = any(gain.high is not None for gain in losers)
+    surely = sum(1 for gain in losers if gain.high is not None and gain.high < 0)
+    chance = f" ({count(surely, 'of them', 'of them') if surely else 'not'} significantly)" if is_tested else ""
+    who = count(len(losers), "client does", "clients do") if losers else "no client does"
+    among = "" if len(gains) == len(clients) else f" (of {count(len(gains), 'client')})"
+    mean = gained(metric, Gain(gain=fmean(gain.gain for gain in gains)))
+    return (
+        f"Without personalisation, {federated[0].lower()}{federated[1:]} "
+        f"With personalisation{among}, {who} better local-only{chance}, and the mean gain over local-only is {mean}."
+    )
+
+
+def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     if not gains:
         return ""
     winners = sum(1 for gain in gains.values() if gain.low is not None and gain.low > 0)

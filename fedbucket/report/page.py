@@ -21,7 +21,7 @@ from fedbucket.report.results import ClientResult, Result, metric_order
 from fedbucket.report.svg import Chart
 from fedbucket.report.timeline import slowest, timeline_chart, typical
 
-MODELS = ("federated", "alone", "pooled", "constant")
+MODELS = ("federated", "alone", "pooled", "constant", "personalized")
 LONG_LIST = 12  # accounts or clients beyond which a table waits behind a click
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
 
@@ -18,7 +18,7 @@ class Result:
     """One metric of all models on the same rows.
 
     Attributes:
-        values: by model: federated, alone, pooled, constant; as far as they were measured.
+        values: by model: federated, alone, personalized, pooled, constant; as far as they were measured.
         gains: by one of the other models, what the federated one gains over it.
     """
 
@@ -34,12 +34,14 @@ class ClientResult:
     Attributes:
         rows: how many they were tried on.
         own: whether these are the client's own, and not the common test set.
+        personalized_gains: by metric, what its personalised model gains over its local-only one.
     """
 
     client: str
     rows: int
     own: bool
     results: Mapping[str, Result]
+    personalized_gains: Mapping[str, Gain] = field(default_factory=dict)
 
 
 def metric_order(names: Iterable[str]) -> list[str]:
@@ -62,7 +64,9 @@ def results_of(models: Mapping[str, Any], gains: Mapping[str, Any]) -> dict[str,
 
 def client_result(client: str, found: Mapping[str, Any]) -> ClientResult:
     results = results_of(mapping(found.get("metrics")), {"alone": found.get("gains")})
-    return ClientResult(client, int(number(found.get("rows")) or 0), bool(found.get("own")), results)
+    stated = mapping(found.get("personalized_gains"))
+    personalized = {name: gain for name in results if (gain := _gain(stated.get(name)))}
+    return ClientResult(client, int(number(found.get("rows")) or 0), bool(found.get("own")), results, personalized)
 
 
 def _gain(found: object) -> Gain | None:

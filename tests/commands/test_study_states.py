@@ -82,6 +82,7 @@ def test_every_reading_command_answers_in_every_state(grove, place, study, tmp_p
     if place != grove.bucket.url:
         assert run("check", *named).exit_code == run("approve", place, study, "--show").exit_code == 0
         assert run("client", "evaluate", *named).exit_code == (not has_model)
+        assert run("client", "personalize", *named).exit_code == (not has_model)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,131 @@
+"""The folds, the choice of a strength, and the adaptation of PyTorch and additive models."""
+
+from math import nan
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from fedbucket.exchange.errors import TaskError, TooFewRows
+from fedbucket.exchange.settings import Table, validate
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.additive.baseline import fit_without_noise
+from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.additive.personalization import personalize_additive
+from fedbucket.learners.neural.evaluation import evaluate
+from fedbucket.learners.neural.personalization import personalize_module
+from fedbucket.learners.neural.task import task_of
+from fedbucket.learners.neural.weights import arrays_of
+from fedbucket.learners.personalization import UNCHANGED, choose_candidate, split_folds
+from fedbucket.learners.table_metrics import measure
+from fedbucket.tables.columns import Columns
+from fedbucket.tables.training_rows import read_training_rows
+
+X = torch.randn(240, 2, generator=torch.Generator().manual_seed(0))
+Y = (X[:, 0] > 0).long()
+
+
+def make_table(target, **more):
+    task = "classification" if target["kind"] == "category" else "regression"
+    columns = {"y": target, "x": {"kind": "numeric"}, "ward": {"kind": "category", "levels": ["a", "b"]}}
+    return validate(Table, {"task": task, "target": "y", "model": "additive", "columns": columns, **more}, "[table]")
+
+
+def test_each_person_is_validated_once_with_all_rows(tmp_path):
+    lines = [f"p{row % 50},{row % 50},a,{row}" for row in range(200)]
+    (tmp_path / "rows.csv").write_text("\n".join(["id,x,ward,y", *lines]))
+    table = make_table({"kind": "numeric"}, version=2, person="id")
+    rows, persons = read_training_rows(tmp_path / "rows.csv", table)
+    folds, person = split_folds(persons, 5), rows.values["x"]
+    assert 100 < len(rows) < 200
+    assert sorted(np.concatenate([held for _, held in folds])) == list(range(len(rows)))
+    assert all(len(held) and set(person[fitted]).isdisjoint(person[held]) for fitted, held in folds)
+
+
+def test_many_rows_of_few_persons_are_refused():
+    with pytest.raises(TooFewRows, match="got 9"):
+        split_folds(np.arange(900) % 9, 3)
+
+
+@pytest.mark.parametrize(
+    ("losses", "chosen"),
+    [([0.9, 0.5, 0.6, 0.7, 0.1], 1), ([1.5, 1.2, 1.0], None), ([nan, 0.5], 1), ([2.0, 1.5, 0.8], 2)],
+)
+def test_the_lowest_loss_is_chosen_if_it_beats_the_global_model(losses, chosen):
+    assert choose_candidate(1.0, losses) == chosen
+
+
+def test_a_global_model_without_a_finite_loss_is_refused():
+    with pytest.raises(TaskError, match="finite"):
+        choose_candidate(nan, [0.5])
+
+
+def personalize(model, rows, weight, **options):
+    """Personalise a model whose last layer has `weight`; return the task, the module and the result."""
+    task = task_of({"model": model, "data": lambda *_: rows}, "")
+    module = task.model(1)
+    *_, last = module.modules()
+    last.weight.data, last.bias.data = torch.tensor(weight), torch.zeros(len(weight))
+    sent = layout.dump(arrays_of(module.state_dict()), {})
+    module = task.model(2)
+    return task, module, personalize_module(task, module, sent, rows, **options), layout.load(sent)
+
+
+class Bag(nn.Linear):
+    def forward(self, tiles):
+        return super().forward(tiles.mean(dim=1))
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_model_that_is_wrong_for_the_client_is_corrected(is_nested):
+    bags = [({"tiles": x.repeat(1 + at % 2, 1)}, y) for at, (x, y) in enumerate(zip(X, Y, strict=True))]
+    rows, kind = (bags, Bag) if is_nested else (TensorDataset(X, Y), nn.Linear)
+    task, module, result, _ = personalize(lambda: kind(2, 2), rows, [[0.0, -1.0], [0.0, 1.0]], batch_size=16)
+    assert evaluate(task, module, rows, "cpu")["accuracy"] > 0.9
+    assert np.array_equal(result.tensors["weight"], module.weight.detach())
+
+
+def test_an_underconfident_model_is_rescaled_and_keeps_a_class_that_the_client_lacks():
+    rows = TensorDataset(X * torch.tensor([1.0, 0.0]), Y)
+    weight = [[-0.2, 0.0], [0.2, 0.0], [0.0, 0.2]]
+    _, module, result, _ = personalize(lambda: nn.Linear(2, 3), rows, weight, is_overdue=lambda: True)
+    assert result.strength == "last layer × 64, and 0 steps of fine-tuning"
+    assert module(torch.tensor([[0.0, 1.0]])).argmax() == 2
+
+
+def test_a_model_that_cannot_be_improved_stays_as_it_is():
+    rows = TensorDataset(torch.zeros(12, 2), torch.full((12, 2), 0.5))
+    _, _, result, sent = personalize(lambda: nn.Linear(2, 2), rows, [[1.0, 0.0], [0.0, 1.0]])
+    assert result.strength == UNCHANGED
+    assert all(np.array_equal(result.tensors[name], sent[name]) for name in sent)
+
+
+def test_frozen_weights_and_batch_statistics_stay():
+    def model():
+        return nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.BatchNorm1d(2), nn.Linear(2, 2))
+
+    _, _, result, sent = personalize(model, TensorDataset(X, Y), [[0.0, -1.0], [0.0, 1.0]])
+    changed = {name for name in sent if not np.array_equal(result.tensors[name], sent[name])}
+    assert changed == {"1.weight", "1.bias", "2.weight", "2.bias"}
+
+
+def draw(table, seed, shift=0.0, ward_effect=0.0, count=600):
+    random = np.random.default_rng(seed)
+    x, ward = random.normal(size=count), random.integers(2, size=count).astype(np.int32)
+    y = 2 * x + shift + ward_effect * (2 * ward - 1) + random.logistic(size=count)
+    edges = {2: [0.0], 3: [-1.5, 1.5]}.get(len(table.classes))
+    return Columns({"x": x, "ward": ward, "y": np.digitize(y, edges) if edges else 100 + 50 * y}, np.ones(count))
+
+
+@pytest.mark.parametrize("levels", ["", "ny", "lmh"])
+def test_an_additive_model_learns_a_clients_own_level_and_effect_and_is_not_harmed_without_them(levels):
+    table = make_table({"kind": "category", "levels": list(levels)} if levels else {"kind": "numeric"})
+    federated, name = fit_without_noise(table, draw(table, 0)), "log_loss" if levels else "mae"
+    for differences, ratio in (({"shift": 2.0}, 0.85), ({"ward_effect": 2.0}, 0.85), ({}, 1.03)):
+        rows, test = draw(table, 1, **differences), draw(table, 2, **differences, count=2000)
+        own = AdditiveModel.from_state(table, personalize_additive(federated, rows, np.arange(len(rows))).tensors)
+        before, after = (measure(each.outputs(test.values), test.values["y"])[name] for each in (federated, own))
+        assert after < ratio * before, differences

@@ -1,0 +1,117 @@
+"""`fedbucket client personalize`, its file, and personalised models in the results of `run`."""
+
+import json
+import shutil
+
+import numpy as np
+import pandas
+import pytest
+import torch
+
+import fedbucket
+from fedbucket.commands.results import results_in_words
+from fedbucket.exchange.errors import InvalidTensorFile, TaskError
+from fedbucket.exchange.settings import read_federation
+from fedbucket.learners.personalization import refuse_other_table_models
+from fedbucket.operations.start import given_weights
+from fedbucket.report.gains import who_loses
+from fedbucket.report.results import client_result
+from fedbucket.runs.folder import RunFolder
+from tests.models.studies import cli, outputs, predicted, rows, write_table
+from tests.models.test_client_commands import deploy, without_torch
+
+MARK = "NOT covered by differential privacy"
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def local_client(run, folder):
+    """Return a copy of client a's file of a local run, whose outcomes are now reversed."""
+    shutil.copy(run.parents[1] / "study/clients/a.toml", folder)
+    write_table(folder / "a.csv", ([*row[:-1], {"no": "yes", "yes": "no"}[row[-1]]] for row in rows(600)))
+    return folder / "a.toml"
+
+
+@pytest.mark.lengthy
+def test_without_torch_it_writes_one_private_file_and_agrees_with_the_run(trained, tmp_path):
+    client = deploy(trained(), tmp_path)
+    before = contents(tmp_path)
+    done = without_torch("client", "personalize", client, "--json")
+    assert done.returncode == 0, done.stderr
+    saved, result = tmp_path / "models/study/personalized-a.safetensors", json.loads(done.stdout)
+    assert contents(tmp_path) == before | {saved: saved.read_bytes()}  # neither the bucket nor the ledger has changed
+    assert saved.stat().st_mode & 0o777 == 0o600
+    assert MARK in result["privacy"]
+    in_run = json.loads((trained() / "summary.json").read_text())["by_client"]["a"]["metrics"]
+    for model in ("federated", "personalized"):
+        assert result["metrics"][model] == pytest.approx(in_run[model])
+
+
+@pytest.mark.lengthy
+@pytest.mark.filterwarnings("ignore:.* of 600 values")
+@pytest.mark.parametrize("model", ["additive", "logistic"])
+def test_predict_load_and_onnx_take_the_file_and_mark_it(trained, tmp_path, model):
+    run, file = trained(model), tmp_path / "own.safetensors"
+    assert MARK in cli("client", "personalize", local_client(run, tmp_path), "--run", run, "--out", file).stdout
+    table = tmp_path / "a.csv"
+    frame, scored, loaded = pandas.read_csv(table, dtype=str), predicted(file, table), fedbucket.load(file)
+    assert np.mean([row["prediction"] for row in scored] == frame["outcome"]) > 0.75
+    np.testing.assert_allclose(loaded.predict_proba(frame), outputs(scored))
+    assert (loaded.evaluation, MARK in loaded.privacy) == (None, True)
+    assert MARK in cli("predict", file, table).stderr
+    assert MARK in cli("export", file, "--to", "onnx", "--out", tmp_path / "own.onnx").stderr
+    assert MARK.encode() in (tmp_path / "own.onnx").read_bytes()
+    assert isinstance(fedbucket.load(file, run / "summary.json"), torch.nn.Module) == (model == "logistic")
+    with pytest.raises(InvalidTensorFile, match="personalised"):
+        given_weights(file)
+
+
+def test_a_local_run_is_found_by_name_and_only_a_personalised_model_is_replaced(trained, tmp_path, monkeypatch):
+    monkeypatch.chdir(trained().parents[1])
+    client, other = local_client(trained(), tmp_path), tmp_path / "model.safetensors"
+    for _ in range(2):
+        assert "personalized-a.safetensors" in cli("client", "personalize", client).stdout
+    shutil.copy(trained() / "model.safetensors", other)
+    before = contents(tmp_path)
+    for taken in (other, tmp_path / "a.csv"):
+        assert "--out" in cli("client", "personalize", client, "--out", taken, status=1).stderr
+    assert contents(tmp_path) == before
+
+
+def test_settings_that_the_client_has_not_pinned_are_refused(trained, tmp_path):
+    client = deploy(trained(), tmp_path)
+    client.write_text(client.read_text()[:-66] + "0" * 64 + '"')
+    assert "settings_sha256" in cli("client", "personalize", client, status=1).stderr
+
+
+def test_too_few_rows_and_other_table_models_are_refused(trained, tmp_path):
+    client = local_client(trained(), tmp_path)
+    write_table(tmp_path / "a.csv", rows(8))
+    assert "at least 10" in cli("client", "personalize", client, "--run", trained(), status=1).stderr
+    assert not (tmp_path / "models").exists()
+    table = read_federation(trained().parents[1] / "study/federation.toml").table
+    with pytest.raises(TaskError, match="cannot be personalised"):
+        refuse_other_table_models(table.model_copy(update={"model": "statistics"}), "study")
+
+
+@pytest.mark.parametrize(("model", "has_baselines"), [("additive", True), ("logistic", False)])
+def test_a_run_shows_marked_personalised_models_with_its_baselines(trained, model, has_baselines):
+    run = RunFolder(trained(model))
+    summary = json.loads(run.summary.read_text())
+    assert (MARK in summary.get("personalized", {}).get("privacy", "")) == has_baselines
+    for shown in (results_in_words(run, summary), run.report.read_text()):
+        assert ("personalised" in shown) == ("It is not covered by differential privacy" in shown) == has_baselines
+
+
+def test_the_sentence_counts_losers_without_and_with_personalisation():
+    def client(name, gain):
+        interval = {"gain": gain, "low": gain - 0.02, "high": gain + 0.02}
+        gains = {"gains": {"accuracy": {"gain": -0.1}}, "personalized_gains": {"accuracy": interval}}
+        return client_result(name, {"metrics": {"federated": {"accuracy": 0.8}}, **gains})
+
+    text = who_loses([client("a", -0.05), client("b", -0.01), client("c", 0.09)], "accuracy")
+    without, with_ = " ".join(text.split()).split("With ")
+    assert "three clients do better" in without
+    assert all(fact in with_ for fact in ("two clients do", "one of them significantly", "+1.0"))
