@@ -78,6 +78,8 @@ def render(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]], paus
         ledgers=_merge_identical(privacy.accounts),
         models=_models(run.results.values()),
         tried=_models(result for client in run.by_client for result in client.results.values()),
+        has_intervals=_has_intervals(run.results.values()),
+        clients_have_intervals=_has_intervals(result for client in run.by_client for result in client.results.values()),
         curves=_curves(run),
         worth=_worth(run),
         timeline=timeline_chart(one, run.clients) if one else None,
@@ -106,6 +108,10 @@ def _models(results: Iterable[Result]) -> list[str]:
     """Return those models that any of the results has, in their order."""
     found = {model for result in results for model in result.values}
     return [model for model in MODELS if model in found]
+
+
+def _has_intervals(results: Iterable[Result]) -> bool:
+    return any(gain.low is not None for result in results for gain in result.gains.values())
 
 
 def _metrics(run: Run) -> list[str]:

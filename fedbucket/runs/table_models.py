@@ -17,7 +17,8 @@ from fedbucket.exchange.statement import privacy_statement
 from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import BUILT_IN
-from fedbucket.learners.model_file import TableModelFile, read_model_file
+from fedbucket.learners.model_file import PERSONALIZED, TableModelFile, read_model_file
+from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.models.table_model import TableModel, build_model
 from fedbucket.runs.client_buckets import find_federation, open_federation
 from fedbucket.runs.folder import RunFolder
@@ -138,7 +139,8 @@ def _build(data: bytes, source: str, settings: FederationSettings | None, has_mo
             raise TaskError(f"{source} {_CUSTOM_TASK}")
         if metadata.get("federation", settings.name) != settings.name:
             raise TaskError(f"{source} belongs to {metadata['federation']!r}, but the settings to {settings.name!r}")
-        file = TableModelFile(settings.table, layout.load(data), str(privacy_statement(settings)))
+        privacy = NOT_COVERED if PERSONALIZED in metadata else str(privacy_statement(settings))
+        file = TableModelFile(settings.table, layout.load(data), privacy)
     model = build_model(file, source, has_moved and metadata.get("round") != "0")
     if FINAL in metadata or "round" not in metadata:
         return model

@@ -12,12 +12,14 @@ import fedbucket
 from fedbucket.commands.results import results_in_words
 from fedbucket.exchange.errors import InvalidTensorFile, TaskError
 from fedbucket.exchange.settings import read_federation
+from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.personalization import refuse_other_table_models
+from fedbucket.local.simulator import Simulator
 from fedbucket.operations.start import given_weights
 from fedbucket.report.gains import who_loses
 from fedbucket.report.results import client_result
 from fedbucket.runs.folder import RunFolder
-from tests.models.studies import cli, outputs, predicted, rows, write_table
+from tests.models.studies import cli, outputs, predicted, rows, write_study, write_table
 from tests.models.test_client_commands import deploy, without_torch
 
 MARK = "NOT covered by differential privacy"
@@ -68,6 +70,19 @@ def test_predict_load_and_onnx_take_the_file_and_mark_it(trained, tmp_path, mode
         given_weights(file)
 
 
+@pytest.mark.lengthy
+def test_a_copy_of_the_table_task_gives_a_file_without_a_schema_that_is_still_marked(trained, tmp_path):
+    run, file = trained("logistic"), tmp_path / "own.safetensors"
+    client = local_client(run, tmp_path)
+    client.write_text(client.read_text().replace('"table"', '"task.py"'))
+    shutil.copy(BUILT_IN["table"], tmp_path / "task.py")
+    cli("client", "personalize", client, "--run", run, "--out", file)
+    settings = run.parents[1] / "study/federation.toml"
+    assert MARK in cli("predict", file, tmp_path / "a.csv", "--settings", settings).stderr
+    (tmp_path / "task.py").write_text("def initial_weights(): ...")
+    assert "NumPy task" in cli("client", "personalize", client, "--run", run, status=1).stderr
+
+
 def test_a_local_run_is_found_by_name_and_only_a_personalised_model_is_replaced(trained, tmp_path, monkeypatch):
     monkeypatch.chdir(trained().parents[1])
     client, other = local_client(trained(), tmp_path), tmp_path / "model.safetensors"
@@ -103,6 +118,18 @@ def test_a_run_shows_marked_personalised_models_with_its_baselines(trained, mode
     assert (MARK in summary.get("personalized", {}).get("privacy", "")) == has_baselines
     for shown in (results_in_words(run, summary), run.report.read_text()):
         assert ("personalised" in shown) == ("It is not covered by differential privacy" in shown) == has_baselines
+
+
+@pytest.mark.lengthy
+def test_a_run_personalises_a_pytorch_model_as_the_command_does(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
+    study = write_study(tmp_path / "study", "logistic", "binary", count=200)
+    (study / "local.toml").write_text("baseline_train = { learning_rate = 1e-6 }")  # converges at once
+    row = fedbucket.run(study, out=tmp_path / "run", simulate=True, quiet=True).summary["by_client"]["a"]
+    done = cli("client", "personalize", study / "clients/a.toml", "--run", tmp_path / "run", "--json")
+    assert json.loads(done.stdout)["metrics"]["personalized"] == pytest.approx(row["metrics"]["personalized"])
+    auc = {model: metrics["auc"] for model, metrics in row["metrics"].items()}
+    assert row["personalized_gains"]["auc"]["gain"] == pytest.approx(auc["personalized"] - auc["alone"])
 
 
 def test_the_sentence_counts_losers_without_and_with_personalisation():

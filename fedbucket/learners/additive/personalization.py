@@ -17,6 +17,7 @@ from fedbucket.tables.encoding import Floats
 _WAVES = 4
 _FOLDS = 5
 _ENOUGH_ROWS = 2000  # validation rows, beyond which a further fold is not worth its time
+_MOST_ROWS = 20_000  # that choose the penalty. It acts as a prior, so it carries over to the fit on all rows
 _PENALTIES = (np.inf, *(4.0**power for power in range(6, -3, -1)))  # of the curves; the first only recalibrates
 _MOST_ITERATIONS = 200
 
@@ -28,7 +29,8 @@ def personalize_additive(model: AdditiveModel, rows: Columns, persons: Indices) 
         persons: shape (n,): rows with the same number are validated together.
     """
     folds, problem = split_folds(persons, _FOLDS)[: -(-_ENOUGH_ROWS * _FOLDS // len(rows))], _Problem.of(model, rows)
-    parts = [(problem.take(fitted), problem.take(validated)) for fitted, validated in folds]
+    stride = -(-len(rows) // _MOST_ROWS)
+    parts = [(problem.take(fitted[::stride]), problem.take(validated[::stride])) for fitted, validated in folds]
     penalties = [each for each in _PENALTIES if each == np.inf or each <= len(rows)]  # larger ones change little
     losses = (sum(held.loss(part.solve(penalty))[0] for part, held in parts) for penalty in penalties)
     chosen = choose_candidate(sum(held.loss(problem.zeros())[0] for _, held in parts), losses)

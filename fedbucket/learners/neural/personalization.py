@@ -133,7 +133,7 @@ class _FineTuner:
     @torch.no_grad()
     def assign(self, weights: Tensor) -> None:
         """Copy a flat vector into the module."""
-        for parameter, part in zip(self._parameters, weights.split(self._sizes), strict=True):
+        for parameter, part in zip(self._parameters, torch.split(weights, self._sizes), strict=True):
             parameter.copy_(part.view_as(parameter))
 
     def list_steps(self) -> list[int]:
@@ -154,7 +154,7 @@ class _FineTuner:
             for layer in self._module.modules()
         )
         last = [layer for layer in layers if layer][-1]
-        parts = zip(self._parameters, self.start.split(self._sizes), strict=True)
+        parts = zip(self._parameters, torch.split(self.start, self._sizes), strict=True)
         return torch.cat([part * scale if id(parameter) in last else part for parameter, part in parts])
 
     def _gradients(self, weights: Tensor, rows: Indices, steps: int) -> Iterator[Tensor]:
