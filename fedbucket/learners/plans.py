@@ -15,6 +15,9 @@ _PURPOSES = {
     "ranges": "to learn ranges",
     "marginals": "to count values",
     "histograms": "to count values",
+    "moments": "to standardise columns",
+    "gram": "to measure correlations",
+    "curves": "to count events",
     "fit": "to fit",
     "evaluation": "to evaluate on held-out rows",
 }
@@ -40,6 +43,11 @@ def learner_for(study: Study) -> SumLearner:
         from fedbucket.learners.statistics.learner import StatisticsLearner
 
         return StatisticsLearner(study)
+    if study.table.is_regression:
+        from fedbucket.learners.regression.exact import ExactLearner
+        from fedbucket.learners.regression.private import PrivateLearner
+
+        return PrivateLearner(study) if study.noise_sd else ExactLearner(study)
     from fedbucket.learners.additive.learner import AdditiveLearner
 
     return AdditiveLearner(study)

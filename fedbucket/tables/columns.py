@@ -27,17 +27,20 @@ class Columns:
     Attributes:
         values: the parsed cells.
         weights: shape (n,). The weights of the rows of one protected unit add up to at most 1.
+        persons: shape (n,), a number for the person of each row; None unless a regression has a person column.
     """
 
     values: Parsed
     weights: Floats
+    persons: NDArray[np.int64] | None = None
 
     def __len__(self) -> int:
         return len(self.weights)
 
     def take(self, rows: slice | NDArray[Any]) -> "Columns":
         """Return the rows that a slice, mask or index array selects."""
-        return Columns({name: column[rows] for name, column in self.values.items()}, self.weights[rows])
+        persons = None if self.persons is None else self.persons[rows]
+        return Columns({name: column[rows] for name, column in self.values.items()}, self.weights[rows], persons)
 
     def chunks(self, size: int = _CHUNK) -> Iterator["Columns"]:
         """Yield the rows in consecutive parts of at most `size`."""
@@ -70,7 +73,8 @@ def read_split(path: str | Path, table: Table, per_person: bool = False) -> Spli
     for block in read_blocks(path, table, table.read_columns):
         splitter.add(block)
     held = splitter.held_out()
-    rows = Columns(splitter.parsed(), person_weights(splitter.persons()) if per_person else np.ones(len(held)))
+    weights = person_weights(splitter.persons()) if per_person else np.ones(len(held))
+    rows = Columns(splitter.parsed(), weights, splitter.persons() if table.is_regression and table.person else None)
     return Split(rows.take(~held), rows.take(held))
 
 

@@ -127,6 +127,8 @@ class Splitter:
 
     def held_out(self) -> NDArray[np.bool_]:
         """Return which of the rows so far are held out."""
+        if self._table.is_regression:
+            return np.zeros(len(self.parsed()[self._table.target]), np.bool_)
         if self._table.version == 1:
             return np.concatenate(self._held_out)
         if self._table.person is not None:

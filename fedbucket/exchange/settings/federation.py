@@ -21,10 +21,11 @@ from fedbucket.exchange.settings.fields import (
     absent_unless_used,
 )
 from fedbucket.exchange.settings.privacy import Guarantee, Privacy
+from fedbucket.exchange.settings.regression import FEWEST_PRIVATE_ROUNDS
 from fedbucket.exchange.settings.secure_aggregation import SecureAggregation
 from fedbucket.exchange.settings.strategy import FedAvg, Strategy
 from fedbucket.exchange.settings.study import StudySettings
-from fedbucket.exchange.settings.table import SUM_MODELS, Table
+from fedbucket.exchange.settings.table import SUM_MODELS, Numeric, Table
 from fedbucket.exchange.settings.train import TrainSettings
 
 MAX_ROUNDS = 10_000  # far above use; keeps round numbers within the key grammar
@@ -169,7 +170,9 @@ class FederationSettings(Message):
     @property
     def total_rounds(self) -> int:
         """How many rounds the federation has, including those that learn ranges or evaluate the model."""
-        return self.rounds + (self.table.extra_rounds if self.table else 0)
+        if self.table is None:
+            return self.rounds
+        return self.rounds + (self.table.extra_rounds if self.guarantee else self.table.exact_extra_rounds)
 
     @property
     def longest_wait(self) -> int:
@@ -284,8 +287,23 @@ def _unfit_sums(settings: "FederationSettings") -> Iterator[str]:
         yield f"privacy: {model} needs {needed}: set these, {instead}"
     if not settings.strategy.takes_sums:
         yield f"strategy: {model} adds up sums and cannot use {settings.strategy.name}: remove it, {instead}"
+    if guarantee is not None and settings.table.is_regression:
+        yield from _unfit_private_regression(settings, settings.table)
     if settings.table.model == "statistics" and settings.rounds != 1:
         yield f"rounds: expected 1 with {model}, got {settings.rounds}"
+
+
+def _unfit_private_regression(settings: "FederationSettings", table: Table) -> Iterator[str]:
+    if settings.rounds < FEWEST_PRIVATE_ROUNDS:
+        yield f"rounds: a private regression needs at least {FEWEST_PRIVATE_ROUNDS}, got {settings.rounds}"
+    if table.person is not None and not settings.protects_persons:
+        yield 'privacy.unit: expected "person" with table.person, or the intervals would take its rows as independent'
+    target = table.columns.get(table.target)
+    if isinstance(target, Numeric) and (target.range is None or (table.family == "poisson" and target.range[1] <= 0)):
+        yield (
+            f"table.columns.{table.target}.range: differential privacy needs an agreed bound on the response, such as "
+            "range = [0, 30]. Choose it wide enough: values beyond it are clipped, which biases the estimates"
+        )
 
 
 def _unfit_metrics(settings: "FederationSettings") -> str | None:

@@ -10,10 +10,15 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from fedbucket.exchange.documents import Document
-from fedbucket.exchange.settings.fields import Text, absent_unless_used
+from fedbucket.exchange.settings.fields import Positive, Text, absent_unless_used
+from fedbucket.exchange.settings.regression import Family, Glm, Survival
 
-_MODELS = {"classification": ("additive", "logistic", "mlp"), "regression": ("additive", "linear", "mlp")}
-SUM_MODELS = ("additive", "statistics")
+_MODELS = {
+    "classification": ("additive", "logistic", "mlp", "glm", "survival"),
+    "regression": ("additive", "linear", "mlp", "glm"),
+}
+REGRESSIONS = ("glm", "survival")
+SUM_MODELS = ("additive", "statistics", *REGRESSIONS)
 
 RANGE_ROUNDS = 3  # histograms that zoom in on the numeric columns
 EVALUATION_ROUNDS = 2
@@ -32,6 +37,10 @@ class Numeric(Document):
     """The agreed unit, which `check` prints beside a site's quartiles."""
     plausible: tuple[float, float] | None = Field(None, exclude_if=absent_unless_used)
     """Where most values are expected. `check` fails if most lie outside. It does not affect the model."""
+    centre: float | None = Field(None, exclude_if=absent_unless_used)
+    """A typical value. With `scale`, it saves a private regression the budget for learning them."""
+    scale: Positive | None = Field(None, exclude_if=absent_unless_used)
+    """A typical distance from the centre."""
 
 
 class Category(Document):
@@ -40,6 +49,8 @@ class Category(Document):
     kind: Literal["category"]
     levels: Annotated[tuple[str, ...], Field(min_length=1)]
     """The words that count; all others, and empty cells, count as one more. "" is the level of empty cells."""
+    reference: str | None = Field(None, exclude_if=absent_unless_used)
+    """The level that a regression compares the others with; None takes the first. Of a target, the class coded as 0."""
 
 
 class Date(Document):
@@ -66,9 +77,10 @@ class Table(Document):
     task: Literal["classification", "regression"]
     target: Text
     """The column that the model is to tell from the others."""
-    model: Literal["additive", "logistic", "linear", "mlp", "statistics"]
+    model: Literal["additive", "logistic", "linear", "mlp", "statistics", "glm", "survival"]
     """The "additive" model fits one curve per column by Newton steps. "logistic" and "linear" are one linear layer, and
-    "mlp" adds a hidden layer of 16 units. "statistics" fits nothing and releases histograms."""
+    "mlp" adds a hidden layer of 16 units. "statistics" fits nothing and releases histograms. "glm" and "survival"
+    estimate coefficients with standard errors, as the sections of these names specify."""
     person: Text | None = Field(None, exclude_if=absent_unless_used)
     """The column that identifies a person. It is never an input, a person is held out as a whole, and rows without it
     are left out. With privacy.unit = "person", ε holds for all rows of a person together."""
@@ -76,12 +88,49 @@ class Table(Document):
     """Columns that the model never sees, though files may have them: identifiers, free text."""
     learned: tuple[str, ...] = ()
     """Columns whose range or levels were taken from somebody's data, and are not agreed yet."""
+    glm: Glm | None = Field(None, exclude_if=absent_unless_used)
+    survival: Survival | None = Field(None, exclude_if=absent_unless_used)
     columns: dict[Text, Column]
 
     @property
     def features(self) -> dict[str, Any]:
         """The columns that the model sees, by name, in the order of their names."""
-        return {name: self.columns[name] for name in sorted(self.columns) if name != self.target}
+        outcomes = (self.target, self.survival.time if self.survival else None)
+        return {name: self.columns[name] for name in sorted(self.columns) if name not in outcomes}
+
+    @property
+    def is_regression(self) -> bool:
+        """Whether the result is a table of coefficients. Such a model holds out no rows."""
+        return self.model in REGRESSIONS
+
+    @property
+    def regression(self) -> Glm | Survival:
+        """The section of a model with `is_regression`."""
+        section = self.glm or self.survival
+        assert section is not None, "the settings require the model's section"
+        return section
+
+    @property
+    def family(self) -> Family | None:
+        """The family of a generalised linear model."""
+        return self.glm.family if self.glm else None
+
+    @property
+    def exposure(self) -> str | None:
+        """The column with a Poisson model's exposure."""
+        return self.glm.exposure if self.glm else None
+
+    @property
+    def positive_class(self) -> str:
+        """The class, of two, whose odds or hazard a regression models."""
+        reference = getattr(self.columns[self.target], "reference", None)
+        return self.survival.event if self.survival else self.classes[0 if reference == self.classes[1] else 1]
+
+    @property
+    def unscaled(self) -> list[str]:
+        """The numeric and date inputs without an agreed centre and scale."""
+        numbers = {name: column for name, column in self.features.items() if not isinstance(column, Category)}
+        return [name for name, column in numbers.items() if getattr(column, "scale", None) is None]
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -102,6 +151,8 @@ class Table(Document):
     @property
     def range_rounds(self) -> int:
         """How many first rounds learn the distributions of numbers and dates."""
+        if self.is_regression:
+            return RANGE_ROUNDS if self.unscaled else 0
         numbers = [column for column in self.columns.values() if not isinstance(column, Category)]
         if self.model == "statistics":
             numbers = [column for column in numbers if column.range is None]
@@ -109,8 +160,15 @@ class Table(Document):
 
     @property
     def extra_rounds(self) -> int:
-        """How many rounds a federation has besides those of the setting `rounds`."""
+        """How many rounds a federation has besides those of the setting `rounds`; see also `exact_extra_rounds`."""
+        if self.is_regression:
+            return self.range_rounds + 1 + (self.survival is not None)
         return self.range_rounds + (1 + EVALUATION_ROUNDS if self.model == "additive" else 0)
+
+    @property
+    def exact_extra_rounds(self) -> int:
+        """The same without privacy, where a regression takes means and variances in place of ranges."""
+        return 2 + (self.survival is not None) if self.is_regression else self.extra_rounds
 
     def contradictions(self) -> Iterator[str]:
         """Yield what does not fit together; the properties above are of a table without any."""
@@ -120,11 +178,15 @@ class Table(Document):
             if isinstance(column, Category):
                 if len(set(column.levels)) < len(column.levels):
                     yield f"table.columns.{name}.levels: expected every level once"
+                if column.reference not in (None, *column.levels):
+                    yield f"table.columns.{name}.reference: expected one of its levels, got {column.reference!r}"
             elif column.range is None:
                 if not self.uses_sums:
                     yield f'table.columns.{name}.range: is missing: "{self.model}" needs it, only "additive" learns it'
             elif not _rises(*column.range):
                 yield f"table.columns.{name}.range: expected the minimum first, then a larger maximum"
+            if isinstance(column, Numeric) and (column.centre is None) != (column.scale is None):
+                yield f"table.columns.{name}: expected both centre and scale, or neither"
         if unknown := [name for name in self.learned if name not in self.columns]:
             yield f"table.learned: expected names of [table.columns], got {', '.join(unknown)}"
         if twice := [name for name in self.ignore if name in self.columns]:
@@ -139,6 +201,7 @@ class Table(Document):
             yield "table.columns: expected at least one column besides the target"
         else:
             yield from self._unfit_task()
+            yield from _unfit_regression(self)
 
     def _unfit_task(self) -> Iterator[str]:
         kind = self.columns[self.target].kind
@@ -148,6 +211,45 @@ class Table(Document):
             yield f"table.columns.{self.target}.levels: expected two classes or more, got only {self.classes[0]!r}"
         if self.model not in (*_MODELS[self.task], "statistics"):
             yield f"table.model: expected one of {', '.join(_MODELS[self.task])} for a {self.task}, got {self.model!r}"
+
+
+def _unfit_regression(table: Table) -> Iterator[str]:
+    for name in REGRESSIONS:
+        if table.model == name and getattr(table, name) is None:
+            yield f'table.{name}: is missing: table.model = "{name}" needs this section'
+        elif table.model not in (name, "statistics") and getattr(table, name) is not None:
+            yield f'table.{name}: belongs to table.model = "{name}": remove it'
+    if (section := table.glm or table.survival) is None:
+        return
+    if table.version == 1:
+        yield f'table.version: "{table.model}" needs version 2'
+    inputs = table.features.keys() - {table.exposure}
+    if any(first == second or not {first, second} <= inputs for first, second in section.interactions):
+        yield f"table.{table.model}.interactions: expected pairs of two different inputs"
+    elif len({frozenset(pair) for pair in section.interactions}) < len(section.interactions):
+        yield f"table.{table.model}.interactions: expected every pair once"
+    yield from _unfit_glm(table, section) if isinstance(section, Glm) else _unfit_survival(table, section)
+
+
+def _unfit_glm(table: Table, glm: Glm) -> Iterator[str]:
+    if len(table.classes) != (2 if glm.family == "binomial" else 0):
+        expected = "a target with two levels" if glm.family == "binomial" else "a numeric target"
+        yield f'table.glm.family: "{glm.family}" expects {expected}, which {table.target!r} is not'
+    if glm.exposure is not None and glm.family != "poisson":
+        yield 'table.glm.exposure: needs family = "poisson"'
+    elif glm.exposure is not None and not isinstance(table.features.get(glm.exposure), Numeric):
+        yield f"table.glm.exposure: expected a numeric column beside the target, got {glm.exposure!r}"
+
+
+def _unfit_survival(table: Table, survival: Survival) -> Iterator[str]:
+    if not isinstance(table.columns.get(survival.time), Numeric):
+        yield f"table.survival.time: expected a numeric column, got {survival.time!r}"
+    if len(table.classes) != 2 or survival.event not in table.classes:
+        yield f"table.survival.event: expected one of two levels of {table.target!r}, got {survival.event!r}"
+    if list(survival.grid) != sorted(set(survival.grid)):
+        yield "table.survival.grid: expected increasing times"
+    if survival.group is not None and not isinstance(table.features.get(survival.group), Category):
+        yield f"table.survival.group: expected an input that is a category, got {survival.group!r}"
 
 
 def _rises(low: Any, high: Any) -> bool:

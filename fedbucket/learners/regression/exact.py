@@ -1,0 +1,196 @@
+"""The maximum likelihood fit without noise, by Newton's method: it equals the fit on the pooled rows.
+
+    moments × 2 → fit × rounds (→ curves)
+
+The sums are exact and not bounded, so they can disclose individuals.
+"""
+
+from functools import cached_property
+
+import numpy as np
+
+from fedbucket.exchange.sums import FIT, SumRound
+from fedbucket.learners.regression import families
+from fedbucket.learners.regression.cox import partial_likelihood
+from fedbucket.learners.regression.design import Design, pack_symmetric, packed_size, unpack_symmetric
+from fedbucket.learners.regression.life_table import LifeTable
+from fedbucket.learners.regression.status import Status, model_tensors
+from fedbucket.learners.regression.wide_sums import DIGITS, narrow, widen
+from fedbucket.learners.sum_learner import State, Study, SumLearner, Total
+from fedbucket.tables.columns import Columns, Split
+from fedbucket.tables.encoding import Floats
+
+_COUNTS = 5  # in front of a fitting round's sum: those of `model.counts`, and the log-likelihood
+_CONVERGED = 1e-6  # largest standardised step; the error that remains is about its square
+_SINGULAR = 1e-11  # eigenvalue of the information matrix, scaled to a unit diagonal
+_EARLY = 5  # rounds whose steps may be large in any fit
+_DIVERGING = 0.3  # standardised step that keeps its size while a coefficient grows without limit
+
+
+class ExactLearner(SumLearner):
+    """Fits a generalised linear model, or a Cox model stratified by site."""
+
+    def __init__(self, study: Study) -> None:
+        super().__init__(study)
+        self._table, self._design = study.table, Design(study.table)
+        self._terms = len(self._design.terms)
+        self._free = slice(1 if study.table.survival else 0, self._terms)  # Cox's model has no intercept
+        self._standardised = [*self._design.numbers, *[study.table.target] * (study.table.family == "gaussian")]
+
+    @cached_property
+    def plan(self) -> tuple[SumRound, ...]:
+        matrices = packed_size(self._terms) * (2 if self._table.person else 1)
+        sizes = [("moments", 2 * len(self._standardised) + 1)] * 2
+        sizes += [(FIT, _COUNTS + self._terms + matrices)] * self.study.rounds
+        sizes += [("curves", LifeTable(self._table).size)] if self._table.survival else []
+        return tuple(SumRound(kind, DIGITS * size, 1 / len(sizes)) for kind, size in sizes)
+
+    def initial_state(self) -> State:
+        """`fit.accepted` has the coefficients with the best likelihood; `fit.last` that, its rows and its step."""
+        own = {"fit.accepted": np.zeros(self._terms), "fit.last": np.zeros(3), "fit.is_centred": np.zeros(1)}
+        return model_tensors(self._design, is_noised=False) | own
+
+    def row_sum(self, round_: int, state: State, split: Split) -> Floats:
+        return widen(self.sum_rows(round_, self.sanitize(state), split.training))
+
+    def advance(self, round_: int, state: State, total: Total | None) -> State:
+        state = self.sanitize(state)
+        if total is None:
+            return state
+        values = narrow(np.clip(total.values, -(2.0**40), 2.0**40))  # no honest digit is larger
+        with np.errstate(all="ignore"):  # a client may send any numbers
+            return self.sanitize({**state, **self.step(round_, state, Total(values, 0.0, total.coverage))})
+
+    def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
+        """Return the sum over all of a site's rows: risk sets and persons do not divide into chunks."""
+        kind = self.plan[round_].kind
+        if kind == "curves":
+            return LifeTable(self._table).sum_rows(rows)
+        complete = self._design.complete_rows(rows)
+        with np.errstate(over="ignore", invalid="ignore"):  # `widen` refuses the result
+            if kind == "moments":
+                return self._sum_moments(state, complete)
+            return self._sum_likelihood(state, complete, len(rows) - len(complete))
+
+    def step(self, round_: int, state: State, total: Total | None) -> State:
+        if total is None:
+            return {}
+        if self.plan[round_].kind == "curves":
+            return LifeTable(self._table).step(total)
+        if self.plan[round_].kind == "moments":
+            return self._standardise(state, total.values)
+        return {**self._take_step(state, total.values), "model.fitted_rounds": state["model.fitted_rounds"] + 1}
+
+    def _centres(self, state: State) -> Floats:
+        return np.append(state["design.centres"], state["design.target"][0])[: len(self._standardised)]
+
+    def _sum_moments(self, state: State, rows: Columns) -> Floats:
+        """Return each column's count, and its sum until its mean is known, and then its squared deviations."""
+        sums, is_centred = [], bool(state["fit.is_centred"][0])
+        for name, centre in zip(self._standardised, self._centres(state), strict=True):
+            values = self._design.values_of(name, rows.values)
+            known = values[~np.isnan(values)]
+            sums += [len(known), np.square(known - centre).sum() if is_centred else known.sum()]
+        return np.array([*sums, len(rows)], np.float64)
+
+    def _standardise(self, state: State, total: Floats) -> State:
+        counts, sums = total[:-1].reshape(-1, 2).T
+        means, inputs, target = sums / np.maximum(counts, 1), len(self._design.numbers), state["design.target"].copy()
+        if not state["fit.is_centred"][0]:
+            target[: len(means) - inputs] = means[inputs:]
+            return {"design.centres": means[:inputs], "design.target": target, "fit.is_centred": np.ones(1)}
+        scales = np.where(means > 0, np.sqrt(np.abs(means)), 1.0)
+        target[1 : 1 + len(means) - inputs] = scales[inputs:]
+        return {"design.scales": scales[:inputs], "design.target": target}
+
+    def _sum_likelihood(self, state: State, rows: Columns, incomplete: int) -> Floats:
+        """Return the counts, the log-likelihood, its gradient, the information and, for persons, Σ score·scoreᵀ."""
+        persons = np.unique(rows.persons, return_inverse=True)[1] if rows.persons is not None else np.arange(len(rows))
+        by_person = np.zeros((persons.max(initial=-1) + 1 if self._table.person else 0, self._terms))
+        value, cases, gradient, information, start = 0.0, 0.0, np.zeros(self._terms), np.zeros((self._terms,) * 2), 0
+        for chunk in [rows] if self._table.survival else rows.chunks():
+            response = families.response_of(self._design, state, chunk.values)
+            own_value, own_information, scores = self._likelihood(state, chunk, response)
+            value, cases = value + own_value, cases + response.sum()
+            gradient += scores.sum(axis=0)
+            information += own_information
+            if self._table.person:
+                np.add.at(by_person, persons[start : (start := start + len(chunk))], scores)
+        matrices = [information, by_person.T @ by_person] if self._table.person else [information]
+        counts = [len(rows), cases, incomplete, len(by_person), value]
+        return np.concatenate([counts, gradient, *map(pack_symmetric, matrices)])
+
+    def _likelihood(self, state: State, rows: Columns, response: Floats) -> tuple[float, Floats, Floats]:
+        matrix, coefficients = self._design.matrix(state, rows.values), state["model.coefficients"]
+        if (survival := self._table.survival) is not None:
+            times = rows.values[survival.time]
+            return partial_likelihood(matrix, times, response, coefficients, efron=survival.ties == "efron")
+        family, offset = self._table.family, families.offset_of(self._design, rows.values)
+        assert family is not None
+        if state["model.fitted_rounds"][0]:
+            linear = matrix @ coefficients + offset
+            mean, behind = families.mean_of(family, linear), np.zeros(len(rows))
+        else:  # iteratively reweighted least squares starts at means near the responses, which saves several rounds
+            mean = {"binomial": (response + 0.5) / 2, "poisson": response + 0.1, "gaussian": response}[family]
+            linear = families.link_of(family, mean)
+            behind = linear - offset
+        variance = families.variance_of(family, mean)
+        scores = matrix * (response - mean + variance * behind)[:, None]
+        return families.log_likelihood(family, response, linear), matrix.T @ (variance[:, None] * matrix), scores
+
+    def _take_step(self, state: State, total: Floats) -> State:
+        (*counts, value), gradient, matrices = np.split(total, [_COUNTS, _COUNTS + self._terms])
+        information, *meat = (
+            unpack_symmetric(each, self._terms) for each in matrices.reshape(-1, packed_size(self._terms))
+        )
+        ridge, coefficients = self._table.regression.ridge * (np.arange(self._terms) > 0), state["model.coefficients"]
+        found = {"model.counts": np.array(counts), "model.flagged": np.zeros(self._terms)}
+        if counts[0] <= self._terms or (self._table.family != "gaussian" and counts[1] <= 0):
+            return found | _status(Status.TOO_FEW_ROWS)
+        information = information + np.diag(ridge)
+        inverse, aliased = self._invert(information)
+        is_first, (best, rows, last_size) = not state["model.fitted_rounds"][0], state["fit.last"]
+        if aliased.any() and (is_first or state["model.status"][0] == Status.COLLINEAR):
+            return found | _status(Status.COLLINEAR) | {"model.flagged": aliased * 1.0}
+        objective = value - ridge @ np.square(coefficients) / 2
+        if not is_first and rows == counts[0] and objective < best - 1e-9 * (1 + abs(best)):  # it overshot
+            halved = (coefficients + state["fit.accepted"]) / 2
+            return found | _status(Status.NOT_CONVERGED) | {"model.coefficients": halved}
+        step = inverse @ (gradient - ridge * coefficients)
+        size = float(np.abs(step).max())
+        is_diverging = state["model.fitted_rounds"][0] >= _EARLY and size > max(_DIVERGING, 0.7 * last_size)
+        if aliased.any() or is_diverging:
+            found |= _status(Status.SEPARATED) | {"model.flagged": (aliased | (np.abs(step) > size / 4)) * 1.0}
+        else:
+            found |= _status(Status.CONVERGED if size < _CONVERGED and not is_first else Status.NOT_CONVERGED)
+        is_start = is_first and not self._table.survival  # its likelihood is not that of any coefficients
+        return found | {
+            "model.coefficients": coefficients + step,
+            "model.covariance": self._covariance(inverse, meat, counts, value),
+            "fit.accepted": coefficients,
+            "fit.last": np.array([objective, -1.0 if is_start else counts[0], size]),
+        }
+
+    def _invert(self, information: Floats) -> tuple[Floats, Floats]:
+        """Return the inverse over the free terms, and which terms are linear combinations of others."""
+        free = information[self._free, self._free]
+        diagonal = np.diag(free)
+        scales = np.where(diagonal > _SINGULAR * max(diagonal.max(), 1.0), np.abs(diagonal) ** -0.5, 0.0)
+        values, vectors = np.linalg.eigh(np.nan_to_num(scales[:, None] * free * scales, posinf=0.0, neginf=0.0))
+        inverse, aliased, regular = np.zeros_like(information), np.zeros(self._terms, np.bool_), values > _SINGULAR
+        kept = scales[:, None] * vectors[:, regular]
+        inverse[self._free, self._free] = kept / values[regular] @ kept.T
+        aliased[self._free] = np.square(vectors[:, ~regular]).sum(axis=1) > 1e-6
+        return inverse, aliased
+
+    def _covariance(self, inverse: Floats, meat: list[Floats], counts: list[float], value: float) -> Floats:
+        """Return the covariance; with persons, the sandwich with the small-sample factors of Stata and statsmodels."""
+        rows, _, _, persons = counts
+        if meat:
+            factor = 1.0 if self._table.survival else persons / max(persons - 1, 1) * (rows - 1) / (rows - self._terms)
+            return np.asarray(factor * inverse @ meat[0] @ inverse)
+        return inverse * (-2 * value / (rows - self._terms) if self._table.family == "gaussian" else 1.0)
+
+
+def _status(status: Status) -> dict[str, Floats]:
+    return {"model.status": np.array([float(status)])}

@@ -1,0 +1,58 @@
+"""The responses, means and likelihoods of the Gaussian, binomial and Poisson families, with canonical links."""
+
+import numpy as np
+
+from fedbucket.exchange.settings.regression import Family
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.sum_learner import State
+from fedbucket.tables.columns import Parsed
+from fedbucket.tables.encoding import Floats
+
+LARGEST_LOG = 40.0  # of a mean or a hazard
+
+
+def response_of(design: Design, state: State, parsed: Parsed) -> Floats:
+    """Return each row's response: 0 or 1 for a class or an event, a count, or a standardised number."""
+    table = design.table
+    if table.classes:
+        return np.asarray(parsed[table.target] == table.classes.index(table.positive_class), np.float64)
+    centre, scale = state["design.target"] if table.family == "gaussian" else (0.0, 1.0)
+    return np.asarray((design.values_of(table.target, parsed) - centre) / scale)
+
+
+def offset_of(design: Design, parsed: Parsed) -> Floats | float:
+    """Return the logarithm of each row's exposure; 0 without one."""
+    if design.table.exposure is None:
+        return 0.0
+    with np.errstate(divide="ignore", invalid="ignore"):
+        return np.log(design.values_of(design.table.exposure, parsed))
+
+
+def mean_of(family: Family, linear: Floats) -> Floats:
+    """Return the inverse link of linear predictors."""
+    if family == "binomial":
+        return np.asarray(np.exp(-np.logaddexp(0, -linear)))
+    return np.exp(np.minimum(linear, LARGEST_LOG)) if family == "poisson" else linear
+
+
+def link_of(family: Family, mean: Floats) -> Floats:
+    """Return the linear predictors of means."""
+    if family == "binomial":
+        return np.log(mean / (1 - mean))
+    return np.log(mean) if family == "poisson" else mean
+
+
+def variance_of(family: Family, mean: Floats) -> Floats:
+    """Return the variance function, which for a canonical link is also the derivative of the mean."""
+    if family == "binomial":
+        return mean * (1 - mean)
+    return mean if family == "poisson" else np.ones_like(mean)
+
+
+def log_likelihood(family: Family, response: Floats, linear: Floats) -> float:
+    """Return the log-likelihood up to a constant; for "gaussian", −½ of the residual sum of squares."""
+    if family == "binomial":
+        return float((response * linear - np.logaddexp(0, linear)).sum())
+    if family == "poisson":
+        return float((response * np.minimum(linear, LARGEST_LOG) - mean_of(family, linear)).sum())
+    return -float(np.square(response - linear).sum()) / 2

@@ -1,0 +1,105 @@
+"""Survival curves on the agreed time grid, by the life-table method, from one histogram.
+
+A row with an event adds 1 to the events of its interval. A censored row is divided between the two ends of its interval
+by how much of it was observed. So each row adds a vector of norm at most 1.
+"""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from fedbucket.exchange.settings import Category, Table
+from fedbucket.learners.sum_learner import State, Total
+from fedbucket.tables.columns import Columns
+from fedbucket.tables.encoding import Floats
+
+Z95 = 1.959963984540054
+_SIGNIFICANT = 5.0  # standard deviations of noise that the rows at risk must exceed
+
+
+class CurvePoint(NamedTuple):
+    """Survival up to `time`, with its pointwise 95 % interval, and the rows at risk in the interval that ends there."""
+
+    time: float
+    survival: float
+    low: float
+    high: float
+    at_risk: float
+
+
+@dataclass(frozen=True)
+class LifeTable:
+    """The round that counts events and censored rows, by group and interval."""
+
+    table: Table
+
+    @property
+    def grid(self) -> Floats:
+        """The ends of the intervals, from 0."""
+        assert self.table.survival is not None, "only a survival model has curves"
+        return np.array([0.0, *self.table.survival.grid])
+
+    @property
+    def groups(self) -> tuple[str, ...]:
+        """The levels that get a curve; one empty name for all rows together."""
+        column = self.table.columns.get(self.table.survival.group or "") if self.table.survival else None
+        return column.levels if isinstance(column, Category) else ("",)
+
+    @property
+    def size(self) -> int:
+        """The number of counts: per group, the events of each interval and the rows that leave at each end."""
+        return len(self.groups) * (2 * len(self.grid) - 1)
+
+    def initial_state(self) -> dict[str, Floats]:
+        """Return the tensors before the round."""
+        return {"curves.counts": np.zeros(self.size), "curves.noise_sd": np.zeros(1)}
+
+    def sum_rows(self, rows: Columns) -> Floats:
+        """Return the counts of all rows with a valid time and group, whatever other values they lack."""
+        survival, grid = self.table.survival, self.grid
+        assert survival is not None
+        groups = rows.values[survival.group] if survival.group else np.zeros(len(rows), np.int64)
+        valid = (rows.values[survival.time] >= 0) & (groups < len(self.groups))
+        times, weights, start = (
+            rows.values[survival.time][valid],
+            rows.weights[valid],
+            groups[valid] * (2 * len(grid) - 1),
+        )
+        died = (rows.values[self.table.target][valid] == self.table.classes.index(survival.event)) & (times <= grid[-1])
+        interval = np.clip(np.searchsorted(grid, times) - 1, 0, len(grid) - 2)
+        observed = (np.minimum(times, grid[-1]) - grid[interval]) / np.diff(grid)[interval]
+        left = start + len(grid) - 1 + interval
+        cells = [(start + interval, died * 1.0), (left, ~died * (1 - observed)), (left + 1, ~died * observed)]
+        return sum((np.bincount(cell, weights * share, self.size) for cell, share in cells), np.zeros(self.size))
+
+    def step(self, total: Total) -> dict[str, Floats]:
+        """Return the tensors after the round."""
+        return {"curves.counts": total.values, "curves.noise_sd": np.array([total.noise_sd])}
+
+    def curves(self, state: State) -> dict[str, list[CurvePoint]]:
+        """Return each group's curve, up to the last interval that has clearly more rows at risk than noise."""
+        counts = state["curves.counts"].reshape(len(self.groups), -1)
+        noise_sd = float(state["curves.noise_sd"][0])
+        return {group: self._curve(own, noise_sd) for group, own in zip(self.groups, counts, strict=True)}
+
+    def _curve(self, counts: Floats, noise_sd: float) -> list[CurvePoint]:
+        """The variance of log S is by the delta method. Without noise it is Greenwood's formula."""
+        intervals, points = len(self.grid) - 1, list[CurvePoint]()
+        hazard, gradient, cells = 0.0, np.zeros(len(counts)), np.arange(len(counts))
+        for interval, time in enumerate(self.grid[1:].tolist()):
+            survivors = ((cells > interval) & (cells < intervals)) | (cells > intervals + interval)
+            at_risk = survivors | (cells == interval)
+            entered, remaining = counts[at_risk].sum(), counts[survivors].sum()
+            if entered <= max(1e-9, _SIGNIFICANT * noise_sd * np.sqrt(at_risk.sum())):
+                break
+            if remaining <= 1e-9:
+                points.append(CurvePoint(time, 0.0, 0.0, points[-1].high if points else 1.0, entered))
+                break
+            hazard += np.log(entered / remaining)
+            gradient += at_risk / entered - survivors / remaining
+            margin = Z95 * np.sqrt(np.square(gradient) @ (np.maximum(counts, 0) + noise_sd**2))
+            estimate, low, high = np.minimum(1, np.exp(-hazard + np.array([0, -margin, margin]))).tolist()
+            estimate = min(estimate, points[-1].survival) if points else estimate  # noise must not let it rise
+            points.append(CurvePoint(time, estimate, min(low, estimate), high, float(entered)))
+        return points

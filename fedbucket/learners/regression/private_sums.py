@@ -1,0 +1,184 @@
+"""A client's sums for a regression under differential privacy. Each row adds a vector of L2 norm at most 1.
+
+Rows are whitened, and each gets a weight that depends on its inputs alone: 1 over the largest norm that its score can
+have with any response. The weighted score still has mean 0 at the true coefficients, whereas clipping it would bias
+them. A survival model is a Poisson model with one count per interval of the time grid.
+
+Products with the parent's tensors are summed in a fixed order, so a row's result does not depend on its position.
+"""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from fedbucket.exchange.settings import Numeric
+from fedbucket.learners.regression import families
+from fedbucket.learners.regression.design import Design, pack_symmetric, packed_size
+from fedbucket.learners.sum_learner import State
+from fedbucket.tables.columns import Columns
+from fedbucket.tables.encoding import Floats
+
+PIECE_SCALE = 0.5  # of an interval's indicator beside the whitened inputs, whose norm is about 1
+GRAM_SHARE, TOTAL_SHARE = 0.7, 0.1  # of the first round: for the Gram matrix, and for each of three totals
+EXPOSURE_SPAN = 4.0  # times its centre, up to which an exposure counts in the starting rate
+CAPS = (1e-4, 4.0)  # the least and the largest trace that the parent may allow a row's information
+_LARGEST = 1e12  # of the parent's whitening and coefficients
+
+
+class Parts(NamedTuple):
+    """The shares of a fitting round's budget, which add up to 1. A part with the share 0 is not sent.
+
+    Attributes:
+        information: Σ weight·variance·zzᵀ, the derivative of the weighted score.
+        meat: Σ weight²·variance·zzᵀ, its variance.
+        dispersion: the squared scores, and their expectation if the dispersion were 1.
+    """
+
+    score: float
+    information: float = 0.0
+    meat: float = 0.0
+    dispersion: float = 0.0
+
+    def sizes(self, parameters: int) -> list[int]:
+        """Return the length of each part."""
+        full = (parameters, packed_size(parameters), packed_size(parameters), 2)
+        return [size if share else 0 for size, share in zip(full, self, strict=True)]
+
+
+@dataclass(frozen=True)
+class PrivateSums:
+    """The sums of one table's model."""
+
+    design: Design
+
+    @property
+    def pieces(self) -> int:
+        """The number of intervals with a hazard of their own."""
+        return len(survival.grid) if (survival := self.design.table.survival) else 0
+
+    @property
+    def parameters(self) -> int:
+        """The number of terms and intervals."""
+        return len(self.design.terms) + self.pieces
+
+    @property
+    def typical_norm(self) -> float:
+        """A public guess at the norm of a row's standardised terms."""
+        return float(np.sqrt(1 + len(self.design.inputs) + len(self.design.table.regression.interactions)))
+
+    @property
+    def response_range(self) -> tuple[float, float]:
+        """The least and the largest response, as `response` scales it."""
+        target = self.design.table.columns[self.design.table.target]
+        if self.design.table.family == "poisson" and isinstance(target, Numeric) and target.range:
+            return 0.0, target.range[1]
+        return (-1.0, 1.0) if self.design.table.family == "gaussian" else (0.0, 1.0)
+
+    @property
+    def least_bound(self) -> float:
+        """The least that a row's score is divided by. A row's meat is therefore at most the cap over this number."""
+        low, high = self.response_range
+        return 1.0 if self.pieces else (high - low) / 2
+
+    def target_state(self) -> dict[str, Floats]:
+        """Return the centre and scale that map a Gaussian response's agreed range to [−1, 1]."""
+        target = self.design.table.columns[self.design.table.target]
+        low, high = target.range if isinstance(target, Numeric) and target.range else (-1.0, 1.0)
+        is_gaussian = self.design.table.family == "gaussian"
+        return {"design.target": np.array([low / 2 + high / 2, high / 2 - low / 2] if is_gaussian else [0.0, 1.0])}
+
+    def sum_gram(self, state: State, rows: Columns) -> Floats:
+        """Return the Gram matrix of the rows, each cut to norm 1, and the totals of rows, responses and exposures."""
+        rows, table = self.design.complete_rows(rows), self.design.table
+        matrix = self.design.matrix(state, rows.values) / self.typical_norm
+        matrix /= np.maximum(1, _norms(matrix))[:, None]
+        response, exposure = self._response(rows) / self.response_range[1], np.ones(len(rows))
+        if table.survival is not None:
+            times = rows.values[table.survival.time]
+            response, exposure = response * (times <= table.survival.grid[-1]), times / table.survival.grid[-1]
+        elif table.exposure is not None:
+            with np.errstate(over="ignore"):
+                exposure = self.design.values_of(table.exposure, rows.values) / self.exposure_unit(state)
+        totals = [rows.weights @ each for each in (np.ones(len(rows)), response, np.minimum(exposure, 1))]
+        gram = pack_symmetric(matrix.T @ (rows.weights[:, None] * matrix))
+        return np.concatenate([np.sqrt(GRAM_SHARE) * gram, np.sqrt(TOTAL_SHARE) * np.array(totals)])
+
+    def exposure_unit(self, state: State) -> float:
+        """Return the exposure that counts as 1 in `sum_gram`; 1 for a model without exposure."""
+        if (name := self.design.table.exposure) is None:
+            return 1.0
+        return EXPOSURE_SPAN * max(float(state["design.centres"][list(self.design.numbers).index(name)]), 1e-100)
+
+    def sum_fit(self, parts: Parts, state: State, rows: Columns) -> Floats:
+        """Return the parts of a fitting round, each scaled by the root of its share."""
+        rows, terms = self.design.complete_rows(rows), len(self.design.terms)
+        whitening, weights = (np.clip(state[name], -_LARGEST, _LARGEST) for name in ("fit.whitening", "fit.weights"))
+        inputs = _multiply(self.design.matrix(state, rows.values), whitening)
+        linear, norms = _multiply(inputs, weights[:terms, None])[:, 0], _norms(inputs)
+        evaluate = self._evaluate_hazards if self.pieces else self._evaluate_glm
+        residuals, variances, most, bounds = evaluate(rows, linear, weights[terms:], np.maximum(norms, 1))
+        squares, cap = np.square(norms) + PIECE_SCALE**2 * bool(self.pieces), float(np.clip(state["fit.cap"][0], *CAPS))
+        bounds = np.maximum(bounds, most * squares / cap)  # so that the row's information is at most the cap, too
+        by_piece = PIECE_SCALE * residuals[:, : self.pieces]
+        scores = np.column_stack([inputs * residuals.sum(axis=1, keepdims=True), by_piece]) / bounds[:, None]
+        information = variances * (rows.weights / bounds / cap)[:, None]
+        sums = [rows.weights @ scores]
+        for share, scaled in (
+            (parts.information, information),
+            (parts.meat, information * (self.least_bound / bounds)[:, None]),
+        ):
+            sums.append(pack_symmetric(self._outer_sum(inputs, scaled)) if share else np.empty(0))
+        spreads = [np.square(_norms(scores)), np.minimum(variances.sum(axis=1) * squares / np.square(bounds), 1)]
+        sums.append(np.array([rows.weights @ each for each in spreads]) / np.sqrt(2))
+        return np.concatenate([np.sqrt(share) * each for share, each in zip(parts, sums, strict=True) if share])
+
+    def largest_residual(self, mean: Floats) -> Floats:
+        """Return how far any response can lie from each mean."""
+        low, high = self.response_range
+        return np.maximum(mean - low, high - mean)
+
+    def _response(self, rows: Columns) -> Floats:
+        return np.clip(families.response_of(self.design, self.target_state(), rows.values), *self.response_range)
+
+    def _evaluate_glm(self, rows: Columns, linear: Floats, _: Floats, norms: Floats) -> tuple[Floats, ...]:
+        """Return residuals and variances, shape (n, 1), and for any response a row's largest variance and score."""
+        family = self.design.table.family
+        assert family is not None
+        mean = families.mean_of(family, linear + families.offset_of(self.design, rows.values))
+        residuals, variances = self._response(rows) - mean, families.variance_of(family, mean)
+        return residuals[:, None], variances[:, None], variances, norms * self.largest_residual(mean)
+
+    def _evaluate_hazards(self, rows: Columns, linear: Floats, pieces: Floats, norms: Floats) -> tuple[Floats, ...]:
+        """Return the same with one column per interval. Time is in units of the whole grid."""
+        survival = self.design.table.survival
+        assert survival is not None
+        ends = np.array([0.0, *survival.grid])
+        times, widths = rows.values[survival.time][:, None], np.diff(ends)
+        rates = families.mean_of("poisson", linear[:, None] + PIECE_SCALE * pieces) / ends[-1]
+        expected = rates * np.clip(times - ends[:-1], 0, widths)
+        events = self._response(rows)[:, None] * (
+            np.maximum(np.searchsorted(ends, times), 1) == np.arange(1, len(ends))
+        )
+        most = (rates * widths).sum(axis=1)  # of a row that survives the whole grid
+        bounds = np.hypot(np.maximum(most, 1) * norms, PIECE_SCALE * np.hypot(1, _norms(rates * widths)))
+        return events - expected, expected, most, bounds
+
+    def _outer_sum(self, inputs: Floats, weights: Floats) -> Floats:
+        """Return Σ over rows and intervals of weight·aaᵀ, where a is the row with its interval's indicator."""
+        main = inputs.T @ (weights.sum(axis=1, keepdims=True) * inputs)
+        if not self.pieces:
+            return main
+        side = PIECE_SCALE * inputs.T @ weights
+        return np.block([[main, side], [side.T, np.diag(PIECE_SCALE**2 * weights.sum(axis=0))]])
+
+
+def _multiply(rows: Floats, matrix: Floats) -> Floats:
+    product = np.zeros((len(rows), matrix.shape[1]))
+    for column, line in zip(rows.T, matrix, strict=True):
+        product += column[:, None] * line
+    return product
+
+
+def _norms(rows: Floats) -> Floats:
+    return np.asarray(np.sqrt(np.square(rows).sum(axis=1)))

@@ -1,0 +1,47 @@
+"""What a regression's model file records of its fit, and the tensors that all such files have."""
+
+from enum import IntEnum
+
+import numpy as np
+
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.life_table import LifeTable
+from fedbucket.tables.encoding import Floats
+
+
+class Status(IntEnum):
+    """The tensor `model.status`."""
+
+    NOT_CONVERGED = 0
+    CONVERGED = 1
+    COLLINEAR = 2
+    SEPARATED = 3
+    TOO_FEW_ROWS = 4
+    TOO_NOISY = 5
+    INCOMPLETE = 6
+    UNSETTLED = 7
+
+
+USABLE = (Status.CONVERGED, Status.TOO_NOISY, Status.INCOMPLETE, Status.UNSETTLED)
+"""The fits that have estimates. All but the first are private fits whose intervals are withheld."""
+
+
+def model_tensors(design: Design, is_noised: bool) -> dict[str, Floats]:
+    """Return the tensors that the results and predictions are read from, before the first round.
+
+    Coefficients and their covariance are standardised. `model.counts` has the rows used, their events or positive
+    cases, the rows left out as incomplete, and the persons. `model.flagged` marks the terms behind a bad status.
+    """
+    terms, survival = len(design.terms), design.table.survival
+    tensors = design.initial_state() | {
+        "model.coefficients": np.zeros(terms),
+        "model.covariance": np.zeros((terms, terms)),
+        "model.flagged": np.zeros(terms),
+        "model.status": np.array([float(Status.NOT_CONVERGED)]),
+        "model.counts": np.zeros(4),
+        "model.fitted_rounds": np.zeros(1),
+        "model.is_noised": np.array([float(is_noised)]),
+    }
+    if survival is not None:
+        tensors |= {"model.log_hazards": np.zeros(len(survival.grid))} | LifeTable(design.table).initial_state()
+    return tensors

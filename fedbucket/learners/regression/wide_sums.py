@@ -1,0 +1,38 @@
+"""Sums without noise as fixed-point numbers of 240 bits, so that masks lose no digit and no total wraps around.
+
+A masked word has a fixed step and holds about nine decimal digits before the point. Each value is therefore sent as
+eight digits of 30 bits, which the clients' totals add up exactly.
+"""
+
+import numpy as np
+
+from fedbucket.exchange.errors import TaskError
+from fedbucket.tables.encoding import Floats
+
+DIGITS = 8
+_BITS = 30
+_UNIT = 2.0**-15  # of a digit as it is sent: a multiple of every step, and 2¹⁵ clients fit in a word
+_PLACES = 2.0 ** (_BITS * (DIGITS // 2 - 1 - np.arange(DIGITS)))
+_LIMIT = 2.0 ** (_BITS * DIGITS // 2)
+
+
+def widen(values: Floats) -> Floats:
+    """Return the digits of `values`, shape (DIGITS × n,); raises TaskError for a value that could wrap around."""
+    if not (np.abs(values) < _LIMIT).all():
+        raise TaskError(
+            f"a sum over the rows is not below {_LIMIT:.1e}, so the total could wrap around. Nothing was sent: give "
+            "the table's largest column another unit, with `factor` in [file]"
+        )
+    rest, digits = values.copy(), np.empty((DIGITS, len(values)))
+    for digit, place in zip(digits, _PLACES, strict=True):
+        digit[:] = np.trunc(rest / place)
+        rest -= digit * place
+    return digits.ravel() * _UNIT
+
+
+def narrow(total: Floats) -> Floats:
+    """Return the values of a total of `widen`'s results."""
+    values = np.zeros(len(total) // DIGITS)
+    for digit, place in zip(total.reshape(DIGITS, -1), _PLACES, strict=True):  # largest first, where they may cancel
+        values += digit / _UNIT * place
+    return values

@@ -1,0 +1,189 @@
+"""The `[table]` that `fedbucket new --from` proposes for a generalised linear model or a survival model."""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from fedbucket.exchange.errors import SettingsError, TaskError
+from fedbucket.exchange.settings import Table, validate
+from fedbucket.learners.distribution import round_between
+from fedbucket.learners.regression.design import Design
+from fedbucket.tables.cells import is_absent, number, word
+from fedbucket.tables.columns import join_columns, read_split
+from fedbucket.tables.proposal import Proposal, propose
+from fedbucket.tables.sites import Sites
+
+_CENSORED = {"0", "no", "n", "false", "alive", "censored", "living"}
+_EVENTS = {"1", "yes", "y", "true", "dead", "death", "died", "deceased", "event"}
+_INTERVALS, _FOLLOWED = 5, 0.95  # the grid has about so many intervals, up to this quantile of the times
+
+
+@dataclass(frozen=True)
+class RegressionRequest:
+    """What the options of `fedbucket new` ask for.
+
+    Attributes:
+        event: COLUMN, or COLUMN=LEVEL.
+        interactions: each as FIRST:SECOND.
+        references: each as COLUMN=LEVEL.
+        inputs: the only columns that get coefficients; empty for all.
+        bounds: the agreed range of a numeric response.
+    """
+
+    family: str | None = None
+    exposure: str | None = None
+    time: str | None = None
+    event: str | None = None
+    group: str | None = None
+    interactions: Sequence[str] = ()
+    references: Sequence[str] = ()
+    inputs: Sequence[str] = ()
+    ridge: float = 0.0
+    bounds: tuple[float, float] | None = None
+
+
+def propose_regression(sites: Sites, target: str | None, person: str | None, request: RegressionRequest) -> Proposal:
+    """Return the proposal; raises TaskError or SettingsError for data or options that such a model cannot have."""
+    target, event = _split_option(request.event, sites) if request.event else (target, None)
+    for option, name in (
+        ("--time", request.time),
+        ("--event", request.event and target),
+        ("--exposure", request.exposure),
+    ):
+        if name and name not in sites.names:
+            raise TaskError(f"{option}: expected a column of every table, got {name!r}: {', '.join(sites.names[:10])}")
+    if request.time and target:
+        _refuse_invalid(sites, request.time, "times that are numbers from 0 on")
+        levels = _event_levels(sites, target)
+    proposal = propose(sites, target, "additive", person)
+    content, ignored = proposal.table.model_dump(mode="json"), dict(proposal.ignored)
+    columns = {
+        name: {**column, **({"missing": None} if "missing" in column else {})}
+        for name, column in content["columns"].items()
+    }
+    outcomes = {content["target"], *filter(None, [request.time, request.exposure])}
+    columns |= {name: {"kind": "numeric"} for name in outcomes - {content["target"]}}
+    for name, column in columns.items():  # a flag with a rare value is proposed as a number, and its scale is known
+        if column["kind"] == "numeric" and name not in outcomes and _is_flag(sites, name):
+            column |= {"centre": 0, "scale": 1}
+    if request.inputs:
+        _refuse_unknown("--input", request.inputs, columns, ignored)
+        unused = columns.keys() - outcomes - {*request.inputs, request.group}
+        ignored |= dict.fromkeys((name for name in columns if name in unused), "is not named by --input")
+    ignored = {name: reason for name, reason in ignored.items() if name not in outcomes}
+    content |= {"columns": {name: each for name, each in columns.items() if name not in ignored}}
+    content["ignore"] = [name for name in ignored if name in sites.names]
+    section = {"interactions": [_split_pair(each, sites) for each in request.interactions], "ridge": request.ridge}
+    if request.time:
+        content["columns"][content["target"]] = {"kind": "category", "levels": levels}
+        own = {"time": request.time, "event": _choose_event(content["target"], levels, event), "group": request.group}
+        content |= {"model": "survival", "survival": section | own | {"grid": _propose_grid(sites, request.time)}}
+    else:
+        family = _adapt_target(sites, content, request)
+        content |= {"model": "glm", "glm": section | {"family": family, "exposure": request.exposure}}
+    for name, level in (_split_option(each, sites) for each in request.references):
+        _refuse_unknown("--reference", [name], content["columns"], ignored)
+        content["columns"][name] |= {"reference": word(level or "")}
+    table = validate(Table, content, "the proposed [table]")
+    if mistakes := list(table.contradictions()):
+        raise SettingsError("the proposed [table]", mistakes)
+    rare = proposal.rare if table.family == "binomial" else ()
+    rare_levels = {name: count for name, count in proposal.rare_levels.items() if name in table.columns}
+    doubtful = {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns}
+    return replace(proposal, table=table, ignored=ignored, rare=rare, rare_levels=rare_levels, doubtful=doubtful)
+
+
+def count_complete(sites: Sites, table: Table) -> tuple[int, int]:
+    """Return how many rows of all sites the model can use, and how many have a target."""
+    rows = join_columns([read_split(source, table).training for source in sites.sources])
+    return len(Design(table).complete_rows(rows)), len(rows)
+
+
+def _adapt_target(sites: Sites, content: dict[str, Any], request: RegressionRequest) -> str:
+    """Return the family, and make the target in `content` numeric if the family needs that."""
+    target, is_class = content["target"], content["task"] == "classification"
+    family = request.family or ("poisson" if request.exposure else "binomial" if is_class else "gaussian")
+    if family == "binomial":
+        if request.bounds:
+            raise SettingsError("--bounds", ["expected --family gaussian or poisson"])
+        return family
+    _refuse_invalid(sites, target, "counts from 0 on" if family == "poisson" else "numbers", family == "poisson")
+    if request.exposure:
+        _refuse_invalid(sites, request.exposure, "exposures that are numbers from 0 on")
+    content["task"], content["columns"][target] = "regression", {"kind": "numeric", "range": request.bounds}
+    return family
+
+
+def _count_cells(sites: Sites, name: str) -> list[Counter[str]]:
+    """Return each site's cells that are not empty, in their standard spelling."""
+    found = []
+    for counts, texts in zip(sites.values(name), sites.standardise(name, False), strict=True):
+        found.append(cells := Counter[str]())
+        for text, rows in counts.items():
+            if not is_absent(texts[text]):
+                cells[texts[text]] += rows
+    return found
+
+
+def _is_flag(sites: Sites, name: str) -> bool:
+    return all(number(text) in (0, 1) for cells in _count_cells(sites, name) for text in cells)
+
+
+def _refuse_invalid(sites: Sites, name: str, expected: str, from_zero: bool = True) -> None:
+    for file, cells in zip(sites.files, _count_cells(sites, name), strict=True):
+        if invalid := [text for text in cells if not number(text) >= (0 if from_zero else -np.inf)]:
+            rows = sum(cells[text] for text in invalid)
+            raise TaskError(
+                f"{file}: expected {expected} in {name!r}, got {invalid[0]!r} ({rows} rows): correct these cells"
+            )
+
+
+def _event_levels(sites: Sites, name: str) -> list[str]:
+    levels = sorted({word(text) for cells in _count_cells(sites, name) for text in cells})
+    if len(levels) != 2:
+        raise TaskError(
+            f"--event: expected two codes in {name!r}, one for an event and one for censoring, got "
+            f"{', '.join(map(repr, levels[:8])) or 'none'}: recode the column"
+        )
+    return levels
+
+
+def _choose_event(name: str, levels: list[str], given: str | None) -> str:
+    if given is not None:
+        return word(given)
+    for event, other in (levels, levels[::-1]):
+        if event.lower() in _EVENTS and other.lower() in _CENSORED:
+            return event
+    raise TaskError(f"--event: which of {levels[0]!r} and {levels[1]!r} is the event? Pass --event {name}=LEVEL")
+
+
+def _propose_grid(sites: Sites, time: str) -> list[float]:
+    """Return round, equally spaced times that cover most of the follow-up."""
+    cells = sum(_count_cells(sites, time), Counter[str]())
+    times = np.repeat([number(text) for text in cells], list(cells.values()))
+    if not len(times) or not (end := float(np.quantile(times, _FOLLOWED))) > 0:
+        raise TaskError(f"--time: expected times above 0 in {time!r}, got none")
+    step = round_between(0.7 * end / _INTERVALS, 1.4 * end / _INTERVALS)
+    return [float(f"{step * index:.12g}") for index in range(1, round(end / step) + 1)]
+
+
+def _split_option(text: str, sites: Sites) -> tuple[str, str | None]:
+    name, equals, level = text.partition("=")
+    return (name, level) if equals and text not in sites.names else (text, None)
+
+
+def _split_pair(text: str, sites: Sites) -> list[str]:
+    pairs = ([text[:at], text[at + 1 :]] for at, letter in enumerate(text) if letter == ":")
+    if (pair := next((each for each in pairs if set(each) <= set(sites.names)), None)) is None:
+        raise SettingsError("--interaction", [f"expected two columns as FIRST:SECOND, got {text!r}"])
+    return pair
+
+
+def _refuse_unknown(option: str, names: Sequence[str], columns: dict[str, Any], ignored: dict[str, str]) -> None:
+    for name in names:
+        if name not in columns:
+            reason = f"it {ignored[name]}" if name in ignored else "no such column is in every table"
+            raise SettingsError(option, [f"{name!r} cannot be an input: {reason}"])
