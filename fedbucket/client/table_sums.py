@@ -3,6 +3,8 @@
 import logging
 from pathlib import Path
 
+import numpy as np
+
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.data import client_source
 from fedbucket.client.update import Learned
@@ -12,7 +14,7 @@ from fedbucket.exchange.sums import SUM
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.plans import learner_of
-from fedbucket.tables.columns import Split, read_split
+from fedbucket.tables.columns import Columns, Split, read_split
 from fedbucket.tables.sources import fingerprint
 
 log = logging.getLogger(__name__)
@@ -36,11 +38,19 @@ class TableSums:
         """Return the round's sum before noise.
 
         Raises:
-            TaskError: the agreement names another task, or the file is not a table with the agreed columns.
+            TaskError: the agreement names another task, the file is not a table with the agreed columns, or an
+                exact sum would cover fewer training rows than `min_rows`.
             InvalidTensorFile: the global model has other tensors than the settings imply.
         """
         learner = learner_of(assignment.settings)
         split = self.split(assignment.agreement, assignment.settings)
+        if refusal := describe_too_few_rows(self._settings, assignment.settings, split):
+            raise TaskError(refusal)
+        if learner.plan[assignment.round].held_out and len(split.held_out) < required_rows(
+            self._settings, assignment.settings
+        ):
+            log.warning("%s: fewer held-out rows than min_rows: they are left out of the evaluation", self._settings.id)
+            return Learned({SUM: np.zeros(learner.plan[assignment.round].size)}, is_sum=True)
         if assignment.round == 0:
             for note in self.notes(split, assignment.settings):
                 log.warning("%s: %s", self._settings.id, note)
@@ -66,6 +76,32 @@ class TableSums:
             self._kept = None  # frees the earlier rows first
             self._kept = version, read_split(path, table, per_person)
         return self._kept[1]
+
+
+def required_rows(own: ClientSettings, settings: FederationSettings) -> int:
+    """Return the fewest rows that a sum may cover. It is 0 under differential privacy, which a refusal would break."""
+    return (own.min_rows or 0) if settings.sends_exact_sums else 0
+
+
+def count_summed_rows(table: Table, rows: Columns) -> int:
+    """Return how many of the rows enter a sum: for a regression, the complete ones."""
+    if not table.is_regression:
+        return len(rows)
+    from fedbucket.learners.regression.design import Design  # other models do not load it
+
+    return len(Design(table).complete_rows(rows))
+
+
+def describe_too_few_rows(own: ClientSettings, settings: FederationSettings, split: Split) -> str | None:
+    """Return why the client sends no sum over its training rows; None if it does."""
+    if not (required := required_rows(own, settings)):
+        return None
+    if (rows := count_summed_rows(learner_of(settings).study.table, split.training)) >= required:
+        return None
+    return (
+        f"{own.id} sends no exact sum over {rows} rows: client.toml has min_rows = {required}. "
+        "Ask for differential privacy or wider inclusion criteria, or lower min_rows"
+    )
 
 
 def task_mismatch(settings: FederationSettings, task: str) -> TaskError:

@@ -15,7 +15,7 @@ from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import FederationSettings, by_path, read_federation, read_toml
-from fedbucket.exchange.statement import NO_PRIVACY, privacy_statement
+from fedbucket.exchange.statement import EXACT_SUMS, NO_PRIVACY, privacy_statement
 from fedbucket.exchange.stores import Store, open_store
 from fedbucket.exchange.stores.create_only import require_create_only
 from fedbucket.exchange.visible import visible
@@ -117,9 +117,11 @@ def command(
 
 def _publish(parent: str, settings: FederationSettings, model: bytes, yes: bool) -> None:
     if settings.guarantee is not None:
-        click.echo(f"each client's data: {privacy_statement(settings)}")
+        click.echo(visible(f"each client's data: {privacy_statement(settings)}"))
     elif settings.study is not None:
         click.echo(NO_PRIVACY)
+    if settings.sends_exact_sums:
+        click.echo(EXACT_SUMS)
     if sentence := starting.noise_of(settings, model):
         click.echo(sentence)
     click.echo(starting.describe_absences(settings))

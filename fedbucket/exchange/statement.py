@@ -5,8 +5,13 @@ from dataclasses import dataclass
 
 from fedbucket.exchange.promise import promise
 from fedbucket.exchange.settings import FederationSettings, Table
+from fedbucket.exchange.settings.cohort import describe_criteria
 
 NO_PRIVACY = "Differential privacy is off: updates and models can leak training data."
+EXACT_SUMS = (
+    "Clients send exact sums over their rows. Exact sums can disclose individuals: in a small group, or by the "
+    "difference between two studies."
+)
 SCRATCH_LEDGERS = (
     "This was charged to scratch ledgers in its own folder, not to the clients' real budgets. All runs on the same "
     "data add up."
@@ -49,7 +54,10 @@ def list_subjects(outside: Iterable[str]) -> str:
 def privacy_statement(settings: FederationSettings) -> Statement:
     """Return the statement of a federation."""
     promised = promise(settings)
-    return Statement(NO_PRIVACY) if promised is None else Statement(promised, tuple(_outside(settings)))
+    if promised is not None:
+        return Statement(promised, tuple(_outside(settings)))
+    criteria = describe_criteria(settings.table.include) if settings.table else ""
+    return Statement(f"{NO_PRIVACY} Inclusion criteria: {criteria}." if criteria else NO_PRIVACY)
 
 
 def _outside(settings: FederationSettings) -> Iterator[tuple[str, str]]:
@@ -71,6 +79,8 @@ def _outside_table(table: Table, unit: str) -> Iterator[tuple[str, str]]:
             f"those of {shown} reveal rows, and one row can change how all others are encoded",
         )
     yield "The schema", "column names, kinds, categories, classes and declared counts are public by agreement"
+    if table.include:
+        yield f"The inclusion criteria ({describe_criteria(table.include)})", "they are public; ε covers who meets them"
     yield "Each site's file format", "its dialect is detected from the data, locally"
     if unit == "person":
         yield "A person at several sites", "each site protects its own rows of that person, and their costs compose"

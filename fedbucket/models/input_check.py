@@ -8,9 +8,11 @@ import numpy as np
 
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import Category, Date, Numeric, Table
+from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.tables.cells import is_absent, word
 from fedbucket.tables.columns import Parsed
 from fedbucket.tables.encoding import Floats
+from fedbucket.tables.inclusion import meets_criteria
 from fedbucket.tables.parsing import ParsedCells
 from fedbucket.tables.reading import Block
 
@@ -31,11 +33,14 @@ class InputCheck:
         self._is_learned = table.model == "additive"
         self._counts: Counter[tuple[str, str]] = Counter()  # by column and kind of cell
         self._examples: dict[str, str] = {}
+        self._excluded = 0
         self.rows = 0
 
     def add(self, block: Block, parsed: Parsed) -> None:
         """Count the next rows, given as text and as parsed."""
-        self.rows += len(next(iter(parsed.values())))
+        rows = len(next(iter(parsed.values())))
+        self.rows += rows
+        self._excluded += rows - int(meets_criteria(self._table, parsed, rows).sum())
         for name, column in self._table.features.items():
             cells, is_category = block[name], isinstance(column, Category)
             if isinstance(column, Category):
@@ -54,8 +59,14 @@ class InputCheck:
                 self._examples.setdefault(name, unknown[0][:40])
 
     def list_notes(self) -> list[str]:
-        """Return one line for each column and kind of cell that was counted."""
-        return [self._describe(name, kind) for (name, kind), count in self._counts.items() if count]
+        """Return one line for each column and kind of cell that was counted, and one for excluded rows."""
+        notes = [self._describe(name, kind) for (name, kind), count in self._counts.items() if count]
+        if self._excluded:
+            notes.append(
+                f"{self._excluded} of {self.rows} rows do not meet the study's inclusion criteria "
+                f"({describe_criteria(self._table.include)}): the model was not fitted on such rows"
+            )
+        return notes
 
     def refuse_mismatch(self, source: str, override: str, remedy: str = "Convert the column") -> None:
         """Raise TaskError if most values of a numeric or date column are out of range or unreadable.

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from fedbucket.exchange.settings import Category, Date, FederationSettings, Numeric
+from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.exchange.visible import visible
 
 
@@ -20,6 +21,8 @@ def _facts(settings: FederationSettings) -> Iterator[str]:
         yield f"{'target' if name == table.target else 'column'} {name!r}: {_describe(column)}"
     if table.person is not None:
         yield f"the name of the person column, {table.person!r}, but none of its values"
+    if table.include:
+        yield f"inclusion criteria: {describe_criteria(table.include)}"
     if table.ignore:
         yield f"the names of the ignored columns: {', '.join(map(repr, table.ignore))}"
     counted = "persons" if settings.protects_persons else "rows"

@@ -7,7 +7,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 from fedbucket.exchange.settings import FederationSettings, by_path
-from fedbucket.exchange.statement import list_subjects, privacy_statement
+from fedbucket.exchange.settings.cohort import describe_criteria
+from fedbucket.exchange.statement import EXACT_SUMS, NO_PRIVACY, list_subjects, privacy_statement
 from fedbucket.operations.protection import list_weakenings
 from fedbucket.operations.review import Review
 from fedbucket.wording import sentence, some
@@ -150,7 +151,8 @@ def _describe_model(review: Review) -> Iterator[str]:
     if table is None:
         model = "A PyTorch model"
     elif table.model == "statistics":
-        model = "Descriptive statistics (histograms)"
+        groups = f" by {table.baseline.by!r}" if table.baseline and table.baseline.by else ""
+        model = f"Descriptive statistics (histograms{' and means' if table.baseline else ''}{groups})"
     else:
         model = f"{sentence(table.task)} of {table.target!r} with the {table.model} model"
     quorum = f"{settings.round.quorum} of {len(settings.client)} clients"
@@ -164,6 +166,8 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
         return
     names = [repr(name) if brief else f"{name!r} ({table.columns[name].kind})" for name in table.features]
     yield f"Target {table.target!r}. Inputs: {some(names, _SHEET_NAMES if brief else len(names))}."
+    if table.include:
+        yield f"Inclusion criteria: {describe_criteria(table.include)}. Other rows are not used."
     if table.person:
         yield f"{table.person!r} groups a person's rows. Its values are never sent."
 
@@ -171,7 +175,7 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
 def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
     statement, secure = privacy_statement(settings), settings.secure_aggregation
     if settings.guarantee is None:
-        yield f"WARNING: {statement.guarantee}"
+        yield f"WARNING: {NO_PRIVACY}" + (f" {EXACT_SUMS}" if settings.sends_exact_sums else "")
     else:
         yield f"Differential privacy: {statement.guarantee}."
     if secure is None:

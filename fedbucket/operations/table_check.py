@@ -4,11 +4,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from fedbucket.client.table_sums import count_summed_rows, required_rows
 from fedbucket.exchange.errors import FedbucketError
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Numeric, Table
+from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.extras import require_extra
 from fedbucket.learners.arrays.kind import is_array_task
 from fedbucket.tables.checking import Checked
+from fedbucket.tables.columns import read_split
 from fedbucket.tables.declaring import format_declaration
 from fedbucket.tables.fitness import Fitness
 from fedbucket.wording import count, percent, series, some
@@ -43,11 +46,17 @@ def check_table(
     protects_rows = guarantee is not None and guarantee.unit == "example"
     has_room = entry is None or settings.has_room(own.id, checked.trained)
     counted = (checked.trained_persons or 0, 0) if settings.protects_persons else (checked.trained, checked.held_out)
+    summed = _count_exact_rows(fitness, source, settings)
+    has_enough = summed is None or summed >= required_rows(own, settings)
+    is_usable = not checked.missing_columns and checked.trained > 0 and leaning is None and not is_unfit
     return {
         "client": own.id,
         "federation": settings.name,
-        "fits": not checked.missing_columns and checked.trained > 0 and leaning is None and not is_unfit and has_room,
+        "fits": is_usable and has_room and has_enough,
         **checked.model_dump(mode="json"),
+        "inclusion_criteria": describe_criteria(table.include) or None,
+        "rows_in_exact_sums": summed,
+        "min_rows": own.min_rows,
         "declared": entry.examples if entry else None,
         "as_declared": has_room and (entry is None or entry.fits(*counted)),
         "unit": guarantee.unit if guarantee else None,
@@ -60,6 +69,31 @@ def check_table(
         "epsilon": guarantee.epsilon if guarantee else None,
         "epsilon_of_most_rows": guarantee.epsilon_together(most) if guarantee and protects_rows and most else None,
     }
+
+
+def _count_exact_rows(fitness: Fitness, source: str, settings: FederationSettings) -> int | None:
+    """Return how many training rows an exact sum would cover; None if there is no such sum, or the file is unfit."""
+    table = settings.table
+    if table is None or not settings.sends_exact_sums or fitness.problems or fitness.checked.missing_columns:
+        return None
+    if not table.is_regression:
+        return fitness.checked.trained
+    return count_summed_rows(table, read_split(source, table).training)
+
+
+def _describe_minimum(found: dict[str, Any]) -> Iterator[str]:
+    summed, least = found["rows_in_exact_sums"], found["min_rows"]
+    if summed is None:
+        if least and found["epsilon"] is None and not found["problems"]:
+            yield f"min_rows = {least} does not apply: this model sends trained weights, not sums"
+    elif least is None:
+        yield f"exact sums would cover {count(summed, 'row')}; min_rows in client.toml sets a minimum"
+    elif summed < least:
+        yield f"problem: exact sums would cover {count(summed, 'row')}, fewer than min_rows = {least}: none is sent"
+    else:
+        yield f"exact sums would cover {count(summed, 'row')}, which meets min_rows = {least}"
+        if 0 < found["held_out"] < least:
+            yield f"the {found['held_out']} held-out rows are fewer than min_rows, and enter no sum"
 
 
 def _describe_quartiles(checked: Checked, table: Table) -> Iterator[str]:
@@ -79,6 +113,7 @@ def describe_findings(found: dict[str, Any], source: str) -> Iterator[str]:
     if not found["missing_columns"]:
         yield f"{found['rows']} rows: {found['trained']} to train on, {found['held_out']} held out for evaluation"
         yield from _rows_in_words(found)
+        yield from _describe_minimum(found)
     if found["strange_columns"]:
         yield f"most cells are not as agreed in {some(found['strange_columns'])}: look at unit, spelling and form"
     if found["rows_bear_on_each_other"]:
@@ -95,6 +130,9 @@ def describe_findings(found: dict[str, Any], source: str) -> Iterator[str]:
 
 def _rows_in_words(found: dict[str, Any]) -> Iterator[str]:
     rows = found["rows"] or 1
+    included = found["rows"] - found["excluded"]
+    if found["inclusion_criteria"]:
+        yield f"{included} of {found['rows']} rows meet the inclusion criteria: {found['inclusion_criteria']}"
     if found["without_target"]:
         yield f"left out: {count(found['without_target'], 'row')} without a known target or person"
     for name, column in found["columns"].items():
@@ -102,7 +140,7 @@ def _rows_in_words(found: dict[str, Any]) -> Iterator[str]:
         if unfit := [f"{percent(column[kind] / rows)} {said}" for kind, said in words.items() if column[kind]]:
             strays = ", ".join(map(repr, list(found["strays"].get(name, ()))[:3]))
             yield f"{name}: {series(unfit)}" + (strays and f" (such as {strays})")
-    if classes := [f"{level} {percent(number / rows)}" for level, number in found["classes"].items()]:
+    if classes := [f"{level} {percent(number / (included or 1))}" for level, number in found["classes"].items()]:
         yield f"classes: {series(classes)}"
     if found["unit"] == "person":
         most = max(found["people"].values(), default=0)

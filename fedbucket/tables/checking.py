@@ -12,7 +12,7 @@ from pydantic import Field
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.settings import Category, Date, Numeric, Table
 from fedbucket.tables.cells import is_absent, names_somebody, word
-from fedbucket.tables.encoding import Splitter, ends, has_target, places, values
+from fedbucket.tables.encoding import Splitter, ends, has_target, is_included, places, values
 from fedbucket.tables.holdout import count_identical
 from fedbucket.tables.parsing import ParsedCells, read_blocks
 from fedbucket.tables.persons import names_person
@@ -42,7 +42,8 @@ class Checked(Document):
         missing_columns: agreed, and not in the file: nothing can be trained without them.
         unknown_columns: in the file, and not named in the schema; they are not used.
         rows, trained, held_out, without_target: how many rows there are, and what becomes of them.
-        classes: by level of the target, how many rows; empty for a regression.
+        excluded: how many rows fail the inclusion criteria. They do not count as `without_target`.
+        classes: by level of the target, how many included rows; empty for a regression.
         alike: how many rows have the same cells in all agreed columns, of those that most resemble each other.
         people: by column that says whose a row is, the most rows that one person has.
         trained_persons: how many persons the training rows belong to; None without `table.person`.
@@ -57,6 +58,7 @@ class Checked(Document):
     trained: int = 0
     held_out: int = 0
     without_target: int = 0
+    excluded: int = 0
     columns: dict[str, CheckedColumn] = Field(default_factory=dict)
     classes: dict[str, int] = Field(default_factory=dict)
     alike: int = 0
@@ -98,7 +100,7 @@ def check(path: str | Path, table: Table, observe: Callable[[RawBlock], None] | 
     return Checked(
         missing_columns=missing,
         unknown_columns=unknown,
-        **{name: totals[name] for name in ("rows", "trained", "held_out", "without_target")},
+        **{name: totals[name] for name in ("rows", "trained", "held_out", "without_target", "excluded")},
         columns={name: _column(name, cells) for name in table.columns},
         classes={level: totals[f"class {level}"] for level in table.classes},
         trained_persons=len(np.unique(splitter.persons()[~held])) if table.person else None,
@@ -151,11 +153,11 @@ def _may_identify(table: Table, name: str) -> bool:
 
 def _fates(table: Table, block: Block) -> Mapping[str, int]:
     """Return how many of some rows there are, how many are left out, and how many each class has."""
-    known = has_target(table, block)
-    found = {"rows": len(known), "without_target": int((~known).sum())}
+    known, included = has_target(table, block), is_included(table, block)
+    found = {"rows": len(known), "without_target": int((included & ~known).sum()), "excluded": int((~included).sum())}
     target = table.columns[table.target]
     if isinstance(target, Category):
-        counts = np.bincount(places(target, block[table.target]), minlength=len(target.levels))
+        counts = np.bincount(places(target, block[table.target])[included], minlength=len(target.levels))
         found |= {f"class {level}": int(count) for level, count in zip(target.levels, counts, strict=False)}
     return found
 

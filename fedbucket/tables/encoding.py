@@ -20,6 +20,7 @@ from fedbucket.exchange.errors import LimitExceeded
 from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.cells import day, number, word
 from fedbucket.tables.holdout import HELD_OUT, held_out_persons, held_out_rows, text_code
+from fedbucket.tables.inclusion import meets_criteria
 from fedbucket.tables.limits import MAX_VALUES
 from fedbucket.tables.parsing import ParsedCells, read_blocks
 from fedbucket.tables.raw import RawColumn
@@ -99,7 +100,7 @@ class Splitter:
 
     def add(self, block: Block) -> None:
         """Take in the next rows."""
-        known = has_target(self._table, block)
+        known = select_rows(self._table, block)
         for name, parts in self._parsed.items():
             parts.append(parse_column(self._table.columns[name], block[name])[known])
         if self._table.version == 1:
@@ -127,7 +128,7 @@ class Splitter:
 
     def held_out(self) -> NDArray[np.bool_]:
         """Return which of the rows so far are held out."""
-        if self._table.is_regression:
+        if self._table.glm or self._table.survival:  # a regression uses all rows, and so do its statistics
             return np.zeros(len(self.parsed()[self._table.target]), np.bool_)
         if self._table.version == 1:
             return np.concatenate(self._held_out)
@@ -145,7 +146,7 @@ def parse_column(column: Numeric | Category | Date, cells: Sequence[str]) -> NDA
 
 def encoded(table: Table, block: Block) -> Rows:
     """Return some rows of the agreed columns as numbers."""
-    known = has_target(table, block)
+    known = select_rows(table, block)
     parsed = {name: parse_column(column, block[name])[known] for name, column in table.columns.items()}
     return Rows(*_encode(table, parsed), held_out(table, block)[known])
 
@@ -166,6 +167,20 @@ def _encode(table: Table, parsed: Mapping[str, NDArray[Any]]) -> tuple[NDArray[n
 def _require_parsed(cells: Sequence[str]) -> ParsedCells:
     assert isinstance(cells, ParsedCells), "blocks of version 2 come from `parsing`"
     return cells
+
+
+def select_rows(table: Table, block: Block) -> NDArray[np.bool_]:
+    """Return which of some rows a study uses.
+
+    Each is judged by its own cells and before the split, so one more row still changes one set by at most one row.
+    """
+    return has_target(table, block) & is_included(table, block)
+
+
+def is_included(table: Table, block: Block) -> NDArray[np.bool_]:
+    """Return which of some rows meet the inclusion criteria."""
+    parsed = {name: parse_column(table.columns[name], block[name]) for name in table.include}
+    return meets_criteria(table, parsed, len(block[table.target]))
 
 
 def has_target(table: Table, block: Block) -> NDArray[np.bool_]:

@@ -100,6 +100,8 @@ def list_losses(checked: Checked, table: Table) -> Iterator[tuple[str, str]]:
                 continue
             advice = f'declare `levels = {{ {toml_value(next(iter(strays)))} = "…" }}`'
             empty = [level for level, rows in checked.classes.items() if not rows and name == table.target]
+            if name in table.include:  # a class that the criteria exclude is not lost
+                empty = [level for level in empty if level in (table.include[name].one_of or ())]
             frequent = sum(rows for rows in strays.values() if rows >= _FREQUENT or name == table.target)
             if empty and max(strays.values()) >= min(5, present / 10):
                 yield name, f"no row has the class {empty[0]!r}, and rows with {examples} would be left out: {advice}"

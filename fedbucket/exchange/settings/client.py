@@ -101,6 +101,8 @@ class ClientSettings(Document):
     micro_batch: Count | None = None
     """How many examples' gradients are held at a time: memory grows with this number, and results do not change. None
     takes 64, and up to 1024 with a small model of linear layers."""
+    min_rows: Count | None = Field(None, exclude_if=absent_unless_used)
+    """Without differential privacy, the fewest rows over which a table model's exact sum is sent."""
     file: FileFormat | None = Field(None, exclude_if=absent_unless_used)
     """How the site's table is written."""
     agreement: tuple[Agreement, ...] = ()

@@ -158,6 +158,11 @@ class FederationSettings(Message):
         return self.privacy if isinstance(self.privacy, Guarantee) else None
 
     @property
+    def sends_exact_sums(self) -> bool:
+        """Whether clients upload sums over their rows without noise."""
+        return self.uses_sums and self.guarantee is None
+
+    @property
     def uses_sums(self) -> bool:
         """Whether clients upload bounded sums over their rows (`exchange.sums`) instead of trained weights."""
         return self.table is not None and self.table.uses_sums

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from fedbucket.exchange.documents import Document
+from fedbucket.exchange.settings.cohort import MAX_GROUPS, Baseline, Criteria
 from fedbucket.exchange.settings.fields import Positive, Text, absent_unless_used
 from fedbucket.exchange.settings.regression import Family, Glm, Survival
 
@@ -90,6 +91,10 @@ class Table(Document):
     """Columns whose range or levels were taken from somebody's data, and are not agreed yet."""
     glm: Glm | None = Field(None, exclude_if=absent_unless_used)
     survival: Survival | None = Field(None, exclude_if=absent_unless_used)
+    include: Criteria = Field({}, exclude_if=lambda criteria: not criteria)
+    """The inclusion criteria, by column. A row that fails one, or lacks its value, is left out."""
+    baseline: Baseline | None = Field(None, exclude_if=absent_unless_used)
+    """What a statistics study adds for its baseline table. Other models do not read it."""
     columns: dict[Text, Column]
 
     @property
@@ -170,6 +175,13 @@ class Table(Document):
         """The same without privacy, where a regression takes means and variances in place of ranges."""
         return 2 + (self.survival is not None) if self.is_regression else self.extra_rounds
 
+    def included_levels(self, name: str) -> list[int]:
+        """Return the indices of a category's levels that the inclusion criteria admit."""
+        column = self.columns[name]
+        assert isinstance(column, Category), "only a category has levels"
+        admitted = self.include[name].one_of if name in self.include else None
+        return [index for index, level in enumerate(column.levels) if admitted is None or level in admitted]
+
     def contradictions(self) -> Iterator[str]:
         """Yield what does not fit together; the properties above are of a table without any."""
         for name, column in self.columns.items():
@@ -195,6 +207,8 @@ class Table(Document):
             yield f"table.person: {self.person!r} identifies persons and cannot be an input: remove it from the columns"
         if self.person is not None and self.version == 1:
             yield "table.person: needs table.version = 2"
+        yield from _unfit_criteria(self)
+        yield from _unfit_baseline(self)
         if self.target not in self.columns:
             yield f"table.target: expected one of [table.columns], got {self.target!r}"
         elif not self.features:
@@ -211,6 +225,29 @@ class Table(Document):
             yield f"table.columns.{self.target}.levels: expected two classes or more, got only {self.classes[0]!r}"
         if self.model not in (*_MODELS[self.task], "statistics"):
             yield f"table.model: expected one of {', '.join(_MODELS[self.task])} for a {self.task}, got {self.model!r}"
+
+
+def _unfit_criteria(table: Table) -> Iterator[str]:
+    for name, criterion in table.include.items():
+        if (column := table.columns.get(name)) is None:
+            yield f"table.include: expected names of [table.columns], got {name!r}"
+        elif mistakes := list(criterion.contradictions(column.kind, getattr(column, "levels", ()))):
+            yield from (f"table.include.{name}: {mistake}" for mistake in mistakes)
+        elif isinstance(column, Category) and criterion.one_of and table.model != "statistics":
+            if name == table.target and len(set(criterion.one_of)) < 2:
+                yield f"table.include.{name}: leaves one class of the target: expected two or more"
+            elif column.reference not in (None, *criterion.one_of):
+                yield f"table.include.{name}: leaves out the reference level {column.reference!r}: choose another"
+
+
+def _unfit_baseline(table: Table) -> Iterator[str]:
+    if table.baseline is None or (name := table.baseline.by) is None:
+        return
+    categories = [each for each, column in table.columns.items() if isinstance(column, Category)]
+    if name not in categories:
+        yield f"table.baseline.by: expected a category ({', '.join(categories) or 'there is none'}), got {name!r}"
+    elif (groups := len(table.included_levels(name))) > MAX_GROUPS:
+        yield f"table.baseline.by: expected at most {MAX_GROUPS} levels, and {name!r} has {groups}"
 
 
 def _unfit_regression(table: Table) -> Iterator[str]:
