@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Literal
 
+from fedbucket.aggregator.fit_problems import find_fit_problem
 from fedbucket.aggregator.hindsight import objection_to_the_end, objections
 from fedbucket.aggregator.next_model import compute, is_result, open_member, open_state, read_pruned, read_summary
 from fedbucket.exchange import keys
@@ -157,7 +158,14 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
     if reason in DISCARDING:  # the discarded round is no failure
         void_at_last = max(0, void_at_last - 1)
     return Outcome(
-        rounds, reason, sorted(set(settings.roster) - never_asked), missing, void_at_last, moved, fitted=fitted
+        rounds,
+        reason,
+        sorted(set(settings.roster) - never_asked),
+        missing,
+        void_at_last,
+        moved,
+        fitted=fitted,
+        problem=find_fit_problem(store, settings, rounds),
     )
 
 

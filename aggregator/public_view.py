@@ -4,6 +4,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
 
+from fedbucket.aggregator.fit_problems import find_fit_problem
 from fedbucket.aggregator.inspection import Answer, Status
 from fedbucket.aggregator.solved_model import SUM_DIGEST
 from fedbucket.exchange import keys
@@ -85,7 +86,9 @@ def public_outcome(
     fits = [round_ for round_, plan in planned.items() if plan and plan.kind == FIT]
     causes = {client: _why_never_averaged(store, settings, client, rounds, reason) for client in clients}
     never_averaged = {client: cause for client, cause in causes.items() if cause}
-    outcome = Outcome(rounds, reason, settings.roster, never_averaged)
+    outcome = Outcome(
+        rounds, reason, settings.roster, never_averaged, problem=find_fit_problem(store, settings, rounds)
+    )
     if settings.uses_sums:  # the model of a round that was not void names the digest of its total
         models = (open_model(store, settings.name, at + 1) for at in fits or range(rounds) if at < rounds)
         return replace(outcome, fitted=any(SUM_DIGEST in model.layout.metadata for model in models))

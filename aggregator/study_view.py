@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from dataclasses import replace
 
+from fedbucket.aggregator.fit_problems import find_fit_problem
 from fedbucket.aggregator.inspection import Answer, Standing, Status, status
 from fedbucket.aggregator.public_view import can_read_rounds, public_status, readable_clients, weights_differ
 from fedbucket.aggregator.solved_model import SUM_DIGEST
@@ -137,13 +138,20 @@ def _copied_outcome(
         if all(key.withdrawn or key.round in codes for key in counted):
             never_averaged[own.client] = "withdrawn" if last.withdrawn else f"rejected: {codes[last.round]}"
     fitted = _is_fitted(state, settings, finished.round)
-    return Outcome(finished.round, finished.reason, settings.roster, never_averaged, fitted=fitted)
+    return Outcome(
+        finished.round,
+        finished.reason,
+        settings.roster,
+        never_averaged,
+        fitted=fitted,
+        problem=find_fit_problem(state, settings, finished.round),
+    )
 
 
 def _is_fitted(state: Store, settings: FederationSettings, round_: int) -> bool:
     """Return whether the final model was fitted, from that model and model 0 alone."""
     model = open_model(state, settings.name, round_)
-    if settings.table is not None and settings.table.model == "additive":
+    if settings.table is not None and (settings.table.model == "additive" or settings.table.is_regression):
         tensors = layout.load(state.read(str(keys.Model(settings.name, round_)), limit=ANY_SIZE))
         return "model.fitted_rounds" in tensors and bool(tensors["model.fitted_rounds"].any())
     if settings.uses_sums:

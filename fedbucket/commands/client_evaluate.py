@@ -61,7 +61,12 @@ def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
     for name in list_own_studies(settings):
         store = open_federation(settings, name, str(path))
         table, outcome = read_settings(store, name).table, status_of(store, name, None).outcome
-        if outcome and outcome.learned and outcome.fitted and (table is None or table.model != "statistics"):
+        if (
+            outcome
+            and outcome.learned
+            and outcome.fitted
+            and (table is None or not (table.model == "statistics" or table.is_regression))
+        ):
             names.append(name)
     if settings.consortium and not names:
         raise NotFound(f"no study of {settings.id} has finished with a model: `fedbucket studies` lists them")
@@ -105,6 +110,10 @@ def evaluate(settings: ClientSettings, folder: Path, federation: str) -> Worth:
 
 def _evaluate_in(parent: Store, settings: ClientSettings, folder: Path, federation: str) -> Worth:
     with tempfile.TemporaryDirectory() as data:
+        if (table := read_settings(parent, federation).table) is not None and table.is_regression:
+            raise SettingsError(
+                federation, [f'a "{table.model}" model holds out no rows: `fedbucket report` shows its results']
+            )
         if read_settings(parent, federation).uses_sums:
             return evaluate_additive(settings, federation, parent, folder, Path(data))
         if is_array_task(task_file(folder, agreed(settings, federation).task)):

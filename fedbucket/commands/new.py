@@ -4,18 +4,24 @@ import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import click
 
 from fedbucket.commands.terminal import TABLE, plain_errors
 from fedbucket.exchange.visible import visible
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.estimates import EXACT_SUMS
 from fedbucket.scaffold import new_federation
 from fedbucket.scaffold.deployed import deployed_federation
+from fedbucket.scaffold.regression import RegressionRequest
 from fedbucket.scaffold.templates import TEMPLATES
 from fedbucket.scaffold.trial import federation_from
 from fedbucket.tables.progress import show_reading
 from fedbucket.tables.proposal import FEWEST_PERSONS, Proposal
 from fedbucket.wording import count
+
+_BOTH = "GLM, survival: "
 
 
 @click.command(name="new")
@@ -39,14 +45,25 @@ from fedbucket.wording import count
 )
 @click.option(
     "--model",
-    type=click.Choice(["additive", "logistic", "linear", "mlp"]),
-    help="With --from: the kind of model. All but the first need PyTorch.  [default: additive]",
+    type=click.Choice(["additive", "logistic", "linear", "mlp", "glm"]),
+    help="With --from: the kind of model. Logistic, linear and mlp need PyTorch.  [default: additive]",
 )
 @click.option(
     "--person",
     metavar="COLUMN",
     help="With --from: the column that identifies a person; '' for none.  [default: detected]",
 )
+@click.option("--family", type=click.Choice(["gaussian", "binomial", "poisson"]), help="GLM  [default: by the target]")
+@click.option("--exposure", metavar="COLUMN", help="Poisson GLM: the time or population at risk.")
+@click.option("--bounds", type=(float, float), metavar="LOW HIGH", help="GLM: public bounds on a numeric target.")
+@click.option("--time", metavar="COLUMN", help="Survival: the time to the event or to censoring.")
+@click.option("--event", metavar="COLUMN[=LEVEL]", help="Survival: the column, and the level, that marks an event.")
+@click.option("--group", metavar="COLUMN", help="Survival: the category whose levels get separate curves.")
+@click.option("--input", "inputs", multiple=True, metavar="COLUMN", help=f"{_BOTH}use only these columns. Repeatable.")
+@click.option("--interaction", "interactions", multiple=True, metavar="A:B", help=f"{_BOTH}add a product. Repeatable.")
+@click.option("--reference", "references", multiple=True, metavar="COLUMN=LEVEL", help=f"{_BOTH}a reference level.")
+@click.option("--ridge", type=click.FloatRange(min=0), default=0.0, help=f"{_BOTH}a ridge penalty.")
+@click.option("--no-privacy", "private", flag_value=False, default=True, help=f"{_BOTH}exact sums, without noise.")
 def command(
     path: Path,
     cards: Path | None,
@@ -56,20 +73,25 @@ def command(
     target: str | None,
     model: str | None = None,
     person: str | None = None,
+    **options: Any,
 ) -> None:
     """Create a federation folder.
 
     The folder NAME is ready to run: on synthetic data, or on your own tables with `fedbucket new NAME --from a.csv
     b.csv`. The tables are read on this machine to propose a schema, and are not copied.
     """
-    if (others or target or model or person) and first is None:
+    regression = _read_request(model, target, RegressionRequest(**options))
+    if (others or target or model or person or regression) and first is None:
         raise click.UsageError("expected tables behind --from: fedbucket new NAME --from a.csv b.csv")
     if sum(each is not None for each in (first, cards, template)) > 1:
         raise click.UsageError("expected one of --from, --template and --deployed")
     with plain_errors(), show_reading(sys.stderr):
         if first is not None:
-            files, proposal = federation_from(path, [first, *others], target, model, person)
-            click.echo(visible("\n".join([*map(str, files), "", *_told(path / "federation.toml", proposal)])))
+            files, proposal = federation_from(path, [first, *others], target, model, person, regression)
+            is_private = regression is None or regression.private
+            click.echo(
+                visible("\n".join([*map(str, files), "", *_told(path / "federation.toml", proposal, is_private)]))
+            )
             return
         if cards is not None:
             settings = deployed_federation(path, cards)
@@ -83,11 +105,31 @@ def command(
         click.echo(f"\nnext: fedbucket run {shlex.quote(str(path / 'federation.toml'))}")
 
 
-def _told(settings: Path, proposal: Proposal) -> Iterator[str]:
+def _read_request(model: str | None, target: str | None, request: RegressionRequest) -> RegressionRequest | None:
+    """Return the request if the options ask for a regression; raises UsageError if they contradict each other."""
+    if bool(request.time) != bool(request.event):
+        raise click.UsageError("a survival model needs both --time and --event")
+    if request.time and (model or target or request.family or request.exposure or request.bounds):
+        raise click.UsageError("--time and --event take none of --model, --target, --family, --exposure and --bounds")
+    if request.group and not request.time:
+        raise click.UsageError("--group needs --time and --event")
+    if request.time or model == "glm":
+        return request
+    if request != RegressionRequest():
+        raise click.UsageError("these options need --model glm, or --time and --event")
+    return None
+
+
+def _told(settings: Path, proposal: Proposal, is_private: bool = True) -> Iterator[str]:
     """Yield what a person should know of a proposal, and what to do next."""
     table = proposal.table
-    yield f"learns {table.target!r} ({table.task}) from {len(table.features)} columns, with the {table.model} model"
-    yield from _persons_in_words(proposal)
+    if table.is_regression:
+        outcome = f"{table.target!r}" + (f" = {table.positive_class!r}" if table.classes else "")
+        kind = f"a {table.family} GLM" if table.glm else "a survival model"
+        yield f"fits {kind} of {outcome} with {count(len(Design(table).terms) - 1, 'term')}, on all complete rows"
+    else:
+        yield f"learns {table.target!r} ({table.task}) from {len(table.features)} columns, with the {table.model} model"
+    yield from _persons_in_words(proposal) if is_private else [EXACT_SUMS]
     for name, levels in proposal.rare_levels.items():
         yield f"leaves out {count(levels, 'value')} of {name!r} that fewer than {FEWEST_PERSONS} persons have"
     if proposal.rare:

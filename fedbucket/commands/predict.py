@@ -8,11 +8,12 @@ from tempfile import TemporaryDirectory
 
 import click
 
-from fedbucket.client.data import data_source
+from fedbucket.client.data import client_source, data_source
 from fedbucket.commands.terminal import FEDERATION, FILE, TABLE, plain_errors
 from fedbucket.exchange.errors import FedbucketError
-from fedbucket.exchange.settings import Table, read_client
+from fedbucket.exchange.settings import Table, read_client, read_toml
 from fedbucket.exchange.visible import visible
+from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.models.files import replacing
 from fedbucket.models.input_check import InputCheck
 from fedbucket.models.scoring import write_predictions
@@ -39,6 +40,7 @@ _DECLARE = ", declare its `factor`, `missing` codes or `date_format` in the [fil
 @FEDERATION
 @click.option("--settings", type=FILE, help="The federation.toml of a logistic, linear or mlp model file.")
 @click.option("--client", type=FILE, help="A client.toml whose [file] section declares how TABLE is written.")
+@click.option("--horizon", type=float, help="Survival: predict the risk of an event up to this time.")
 def command(
     model: str,
     table: Path | str,
@@ -48,6 +50,7 @@ def command(
     federation: str | None,
     settings: Path | None,
     client: Path | None = None,
+    horizon: float | None = None,
 ) -> None:
     """Score the rows of a table with a trained table model.
 
@@ -55,12 +58,17 @@ def command(
     no target column. The output is CSV with one row per input row, in order: `prediction`, and `probability_<class>`
     for each class. Unknown categories and values outside the model's range are counted on standard error. A table of 20
     rows or more is refused if most of a column is outside that range, which usually means another unit.
+
+    A survival model gives `hazard_ratio`, or `risk` with --horizon. A Cox model takes the baseline hazard from the data
+    of --client.
     """
     with plain_errors(after="no predictions were written"), show_reading(sys.stderr), TemporaryDirectory() as scratch:
         try:
             _refuse_overwriting(out, [Path(table), Path(model), *filter(None, [settings, client])])
             found = find_table_model(model, federation, settings)
             found.require_fitted(model)
+            if horizon is not None:
+                found = found.at_horizon(horizon, _find_own_rows(found, model, client, Path(scratch)))
             for warning in list_unapplied(model, client, found.table):
                 click.echo(visible(f"warning: {warning}"), err=True)
             rows = _open_source(table, client, Path(scratch))
@@ -77,6 +85,15 @@ def command(
         if out is None:
             _print_file(Path(scratch) / "predictions")
         _report(found, check, out)
+
+
+def _find_own_rows(found: TableModel, model: str, client: Path | None, scratch: Path) -> str | None:
+    """Return the data of the client that --client or MODEL names, if a Cox model needs them."""
+    if client is None and model.endswith(".toml") and "id" in read_toml(Path(model)):
+        client = Path(model)
+    if client is None or not isinstance(found.predictor, RegressionModel) or found.predictor.is_noised:
+        return None
+    return client_source(client.resolve().parent, read_client(client), scratch / "own")
 
 
 def _refuse_overwriting(out: Path | None, inputs: Iterable[Path]) -> None:

@@ -54,6 +54,7 @@ class Outcome:
         moved: whether any round changed the model.
         measurable: whether any metric of the last model is a finite number, if it was tried.
         fitted: whether a fitting round was completed, for a model that also has other kinds of rounds.
+        problem: why a regression has no estimates although it was fitted, such as separation.
     """
 
     rounds: int
@@ -64,6 +65,7 @@ class Outcome:
     moved: bool = True
     measurable: bool = True
     fitted: bool = True
+    problem: str | None = None
 
     @property
     def in_json(self) -> dict[str, Any]:
@@ -84,7 +86,7 @@ class Outcome:
         """What a command that tells of the run exits with."""
         if self.never_averaged:
             return NOT_AVERAGED
-        if self.reason in {"void", "abandoned"} or not self.rounds:
+        if self.reason in {"void", "abandoned"} or not self.rounds or self.problem:
             return FAILED
         return AS_INTENDED if self.moved and self.measurable and self.fitted else FAILED
 
@@ -101,6 +103,8 @@ class Outcome:
             return
         if not self.fitted:
             yield "No fitting round was completed, so there is no model to use."
+        if self.problem:
+            yield self.problem
         if not self.moved:
             yield "No round changed the model: the learning rate is too small, or train() returns what it was given."
         if not self.measurable:

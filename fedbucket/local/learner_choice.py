@@ -4,6 +4,7 @@ from fedbucket.client.table_sums import task_mismatch
 from fedbucket.learners.arrays.kind import is_array_task
 from fedbucket.local.array_learner import ArrayLearner
 from fedbucket.local.learner import Functions, Learner
+from fedbucket.local.regression_learner import RegressionLearner
 from fedbucket.local.table_learner import TableLearner
 from fedbucket.runs.folder import FederationFolder, RunFolder
 
@@ -22,7 +23,8 @@ def open_learner(federation: FederationFolder, run: RunFolder, tasks: Functions 
     if federation.settings.uses_sums:
         if tasks is not None:
             raise task_mismatch(federation.settings, "the given functions")
-        return TableLearner(federation, run)
+        table = federation.settings.table
+        return (RegressionLearner if table and table.is_regression else TableLearner)(federation, run)
     if federation.has_array_task if tasks is None else is_array_task(tasks):
         return ArrayLearner(federation, run, tasks)
     from fedbucket.local.torch_learner import TorchLearner

@@ -59,7 +59,8 @@ def write_results(
     run.model.write_bytes(run.parent.read(finished.model, limit=ANY_SIZE))
     compared = NOTHING  # what an untrained model scores is nobody's result
     if came_of_it.learned:
-        seconds = max(_BASELINES, took) * pool.size if federation.local.baselines else None
+        has_baselines = federation.local.baselines and not (settings.table and settings.table.is_regression)
+        seconds = max(_BASELINES, took) * pool.size if has_baselines else None
         compared = compare(run, pool, settings.roster, finished.round, seconds, progress)
     summary = came_of_it.in_json | _summary(federation, run, finished, compared, took)
     summary |= assess(settings, run.model.read_bytes()) | dict(more or {})

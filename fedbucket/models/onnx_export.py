@@ -18,6 +18,7 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.nodes import KNOTS
+from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.models.dense import DenseModel
 from fedbucket.models.onnx_dates import can_parse, parse_dates, parse_iso_dates
 from fedbucket.models.onnx_graph import Graph
@@ -40,6 +41,8 @@ def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
     Args:
         declared: a site's `[file]` section, whose units, codes, category maps and date formats the graph then applies.
     """
+    if isinstance(model.predictor, RegressionModel):
+        raise TaskError(f'a "{model.table.model}" model has no ONNX form: `export --to csv` writes its coefficients')
     graph, table, declared = Graph(), model.table, _effective(model, declared)
     parsed = {name: _parse(graph, name, column, table.version, declared) for name, column in table.features.items()}
     if isinstance(model.predictor, AdditiveModel):

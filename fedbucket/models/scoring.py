@@ -31,7 +31,7 @@ def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], 
     Raises:
         TaskError: the file is not a table, or lacks a column.
     """
-    keep, names = list(dict.fromkeys(keep)), ["prediction", *(f"probability_{name}" for name in model.classes)]
+    keep, names = list(dict.fromkeys(keep)), [model.prediction_name, *(f"probability_{name}" for name in model.classes)]
     if clashing := [name for name in keep if name in names]:
         raise TaskError(f"cannot keep {clashing[0]!r}: the output has a column of that name. Rename it in {path}")
     writer, check = csv.writer(_LineFeeds(out)), InputCheck(model.table, model.ranges)

@@ -2,7 +2,8 @@
 
 import warnings
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -14,11 +15,15 @@ from fedbucket.learners.additive.evaluation import Evaluation, list_warnings, re
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.nodes import count_outputs, terms_of
 from fedbucket.learners.model_file import TableModelFile
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.estimates import Estimates, describe_problem, estimate
+from fedbucket.learners.regression.model import RegressionModel
+from fedbucket.learners.regression.status import Status, model_tensors
 from fedbucket.learners.sum_learner import State
 from fedbucket.models.dense import DenseModel, dense_shapes
 from fedbucket.models.frames import frame_blocks
 from fedbucket.models.input_check import InputCheck
-from fedbucket.tables.columns import parse_block
+from fedbucket.tables.columns import parse_block, read_split
 from fedbucket.tables.encoding import Floats, ends
 from fedbucket.tables.reading import Block
 
@@ -35,7 +40,7 @@ class TableModel:
         evaluation: its noised metrics on the clients' held-out rows; None unless the model is additive.
     """
 
-    predictor: AdditiveModel | DenseModel
+    predictor: AdditiveModel | DenseModel | RegressionModel
     privacy: str
     is_fitted: bool
     warnings: tuple[str, ...] = ()
@@ -51,12 +56,40 @@ class TableModel:
 
     @property
     def classes(self) -> tuple[str, ...]:
-        """The class names, in the order of the columns of `predict_proba`; empty for a regression."""
-        return self.table.classes
+        """The class names, in the order of the columns of `predict_proba`; empty for a regression or survival."""
+        return () if self.table.survival else self.table.classes
+
+    @property
+    def prediction_name(self) -> str:
+        """What the predictions are, as the head of their column."""
+        if not isinstance(self.predictor, RegressionModel) or self.table.survival is None:
+            return "prediction"
+        return "hazard_ratio" if self.predictor.cumulative_hazard is None else "risk"
+
+    @property
+    def estimates(self) -> Estimates | None:
+        """The coefficient table and survival curves of a "glm" or "survival" model; None for any other."""
+        return estimate(self.predictor) if isinstance(self.predictor, RegressionModel) else None
+
+    def at_horizon(self, horizon: float, own_rows: str | Path | None = None) -> "TableModel":
+        """Return the survival model that predicts the risk of an event up to `horizon`, instead of hazard ratios.
+
+        Args:
+            own_rows: your site's table. A Cox model, fitted without privacy, takes its baseline hazard from it.
+
+        Raises:
+            TaskError: it is no survival model, the horizon lies beyond the data, or `own_rows` is needed.
+        """
+        if not isinstance(self.predictor, RegressionModel):
+            raise TaskError(f'a horizon needs table.model = "survival", got "{self.table.model}"')
+        rows = read_split(own_rows, self.table).training if own_rows and not self.predictor.is_noised else None
+        return replace(self, predictor=self.predictor.at_horizon(horizon, rows))
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
         """The learned or agreed range of each numeric and date input. Dates are in ordinal days."""
+        if isinstance(self.predictor, RegressionModel):
+            return self.predictor.ranges
         columns = self.table.features
         if isinstance(self.predictor, DenseModel):
             return {name: ends(column) for name, column in columns.items() if not isinstance(column, Category)}
@@ -94,7 +127,13 @@ class TableModel:
         return np.array(self.classes, object)[outputs.argmax(axis=1)] if self.classes else outputs[:, 0]
 
     def require_fitted(self, source: str) -> None:
-        """Raise TaskError unless a fitting round was completed."""
+        """Raise TaskError unless a fitting round was completed, and the fit has estimates."""
+        if (
+            isinstance(self.predictor, RegressionModel)
+            and self.is_fitted
+            and (problem := describe_problem(self.predictor))
+        ):
+            raise TaskError(f"{source} has no estimates. {problem}")
         if not self.is_fitted:
             raise TaskError(
                 f"{source} has no fitted round, so its predictions would mean nothing. "
@@ -125,6 +164,8 @@ def build_model(file: TableModelFile, source: str, is_trained: bool = True) -> T
     table, state = file.table, file.state
     if table.model == "statistics":
         raise TaskError(f"{source} holds the histograms of `fedbucket statistics`, not a model: use `fedbucket run`")
+    if table.is_regression:
+        return _build_regression(file, source)
     if table.model != "additive":
         shapes = dense_shapes(table)
         _check_tensors(state, shapes | {name: None for name in state if name not in shapes}, table, source)
@@ -140,6 +181,17 @@ def build_model(file: TableModelFile, source: str, is_trained: bool = True) -> T
     return TableModel(
         additive, file.privacy, additive.fitted_rounds > 0, found if additive.fitted_rounds else (), evaluation
     )
+
+
+def _build_regression(file: TableModelFile, source: str) -> TableModel:
+    shapes = {name: tensor.shape for name, tensor in model_tensors(Design(file.table), is_noised=False).items()}
+    _check_tensors(file.state, shapes, file.table, source)
+    if file.state["model.status"][0] not in list(Status):
+        raise InvalidTensorFile(f"{source}: 'model.status' is damaged")
+    model = RegressionModel(file.table, file.state)
+    is_loud = model.status == Status.TOO_NOISY
+    notes = ("the noise is large for these rows, so the coefficients are shrunk and have no intervals",) * is_loud
+    return TableModel(model, file.privacy, model.fitted_rounds > 0, notes)
 
 
 def _additive_shapes(table: Table) -> dict[str, tuple[int, ...]]:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from fedbucket.aggregator.public_view import public_outcome
 from fedbucket.client.assignment import Assignment, Learn
 from fedbucket.client.attempts import has_failed
+from fedbucket.client.consent import agreed
 from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.rounds import Client, sweep_federation
@@ -94,7 +95,9 @@ class Participation:
     def evaluate_ended(self) -> None:
         """Log how good the model of each finished federation is on this client's data."""
         for name in self._ended:
-            self._evaluate(name)
+            table = read_settings(self._client.open_parent(agreed(self._client.settings, name)), name).table
+            if table is None or not table.is_regression:  # which holds out no rows
+                self._evaluate(name)
 
     def once(self) -> int:
         """Look once; return the exit status, which is about the client's own last answers.

@@ -153,6 +153,9 @@ def _describe_model(review: Review) -> Iterator[str]:
     elif table.model == "statistics":
         groups = f" by {table.baseline.by!r}" if table.baseline and table.baseline.by else ""
         model = f"Descriptive statistics (histograms{' and means' if table.baseline else ''}{groups})"
+    elif table.is_regression:
+        kind = f"A {table.family} generalised linear model" if table.glm else "A survival model"
+        model = f"{kind} of {table.target!r}, on all complete rows"
     else:
         model = f"{sentence(table.task)} of {table.target!r} with the {table.model} model"
     quorum = f"{settings.round.quorum} of {len(settings.client)} clients"

@@ -13,6 +13,7 @@ from fedbucket.learners.model_file import read_model_file
 from fedbucket.models.effects import list_effects
 from fedbucket.models.table_model import build_model
 from fedbucket.report.lenient import names
+from fedbucket.report.regression import describe_estimates, estimates_in
 from fedbucket.report.results import metric_order
 from fedbucket.report.study_statistics import describe_column
 from fedbucket.wording import label, metric, significant
@@ -23,18 +24,25 @@ def is_additive(settings: FederationSettings) -> bool:
     return settings.table is not None and settings.table.model == "additive"
 
 
+def has_assessment(settings: FederationSettings) -> bool:
+    """Return whether the federation's model file records results of its own."""
+    return is_additive(settings) or (settings.table is not None and settings.table.is_regression)
+
+
 def assess(settings: FederationSettings, model: bytes) -> dict[str, Any]:
-    """Return the fields `evaluation`, `model_warnings` and `effects`; none unless the model is additive.
+    """Return the fields `evaluation`, `model_warnings` and `effects` of an additive model, or the field `regression`.
 
     Raises:
         InvalidTensorFile: the file is damaged.
     """
-    if not is_additive(settings):
+    if not has_assessment(settings):
         return {}
     source = f"the model of {settings.name}"
     if (file := read_model_file(model, source)) is None:
         raise InvalidTensorFile(f"{source}: expected a schema in its metadata, found none")
     found = build_model(file, source)
+    if (results := found.estimates) is not None:
+        return {"regression": results.model_dump(mode="json")}
     assert isinstance(found.predictor, AdditiveModel), "the settings name this model"
     assert found.evaluation is not None, "an additive model has one"
     return {
@@ -52,7 +60,7 @@ def evaluation_in(summary: Mapping[str, Any], field: str = "evaluation") -> Eval
 
 def describe_assessment(summary: Mapping[str, Any]) -> list[str]:
     """Return the evaluation and the warnings in a summary as lines; none for a model without them."""
-    lines = []
+    lines = describe_estimates(results) if (results := estimates_in(summary)) else []
     if statistics := summary.get("statistics"):
         lines += [" ".join(f"{name}: {describe_column(each)}".split()) for name, each in statistics["columns"].items()]
         lines.append(f"each count has noise of ± {statistics['error']:.0f} (one standard deviation)")

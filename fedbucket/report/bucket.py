@@ -23,7 +23,7 @@ from fedbucket.exchange.records import Finished, Summary
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import ANY_SIZE, ObjectInfo, Store, exists
 from fedbucket.exchange.weights.file import open_weights
-from fedbucket.report.assessment import assess, is_additive
+from fedbucket.report.assessment import assess, has_assessment
 from fedbucket.report.decisions import list_exceptions
 from fedbucket.report.lines import Span, day, moved, privacy_of, round_line
 from fedbucket.report.masks import unmasking
@@ -48,12 +48,12 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
 
 
 def read_assessment(store: Store, settings: FederationSettings, round_: int) -> dict[str, Any]:
-    """Return what `assess` does for global model `round_`. Only an additive model, or statistics, are read."""
+    """Return what `assess` does for global model `round_`. Only models that are fitted from sums are read."""
     if settings.study and not (round_ and exists(store, str(keys.Model(settings.name, round_)))):
         return {}
     if (statistics := read_statistics(store, settings, round_)) is not None:
         return {"statistics": statistics}
-    if not is_additive(settings):
+    if not has_assessment(settings):
         return {}
     return assess(settings, store.read(str(keys.Model(settings.name, round_)), limit=ANY_SIZE))
 

@@ -17,6 +17,7 @@ from fedbucket.report.html import fill
 from fedbucket.report.lenient import numbers
 from fedbucket.report.model_section import model_section
 from fedbucket.report.pledge import SpentBudget, pledge
+from fedbucket.report.regression_charts import regression_section
 from fedbucket.report.results import ClientResult, Result, metric_order
 from fedbucket.report.svg import Chart
 from fedbucket.report.timeline import slowest, timeline_chart, typical
@@ -91,6 +92,7 @@ def render(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]], paus
         masked=masked_rounds.masked_rounds(run),
         long_list=LONG_LIST,
         additive=model_section(summary),
+        regression=regression_section(summary),
     )
 
 

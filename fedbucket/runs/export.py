@@ -18,11 +18,14 @@ _ROUNDS = "fedbucket.rounds"  # the tag that says how many rounds a run in MLflo
 
 
 def to_csv(found: Recorded, folder: Path) -> None:
-    """Write parameters.csv, metrics.csv and privacy.csv."""
+    """Write parameters.csv, metrics.csv and privacy.csv; of a regression, coefficients.csv and survival.csv too."""
     _table(folder / "parameters.csv", ("name", "value"), written(found.parameters).items())
     rows = [(each.round, each.name, each.client, each.value) for each in measurements(found.run)]
     _table(folder / "metrics.csv", ("round", "metric", "client", "value"), rows)
     _table(folder / "privacy.csv", Account._fields, accounts(found))
+    for name, field in (("coefficients.csv", "coefficients"), ("survival.csv", "curves")):
+        if records := found.summary.get("regression", {}).get(field):
+            _table(folder / name, list(records[0]), [list(each.values()) for each in records])
 
 
 def _table(path: Path, head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
@@ -40,6 +43,7 @@ def to_json(found: Recorded, folder: Path) -> None:
             for each in measurements(found.run)
         ],
         "privacy": [each._asdict() for each in accounts(found)],
+        **({"regression": found.summary["regression"]} if "regression" in found.summary else {}),
     }
     (folder / "run.json").write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 

@@ -31,6 +31,7 @@ class RegressionRequest:
         references: each as COLUMN=LEVEL.
         inputs: the only columns that get coefficients; empty for all.
         bounds: the agreed range of a numeric response.
+        private: whether the study has differential privacy.
     """
 
     family: str | None = None
@@ -43,6 +44,7 @@ class RegressionRequest:
     inputs: Sequence[str] = ()
     ridge: float = 0.0
     bounds: tuple[float, float] | None = None
+    private: bool = True
 
 
 def propose_regression(sites: Sites, target: str | None, person: str | None, request: RegressionRequest) -> Proposal:
@@ -93,13 +95,34 @@ def propose_regression(sites: Sites, target: str | None, person: str | None, req
     rare = proposal.rare if table.family == "binomial" else ()
     rare_levels = {name: count for name, count in proposal.rare_levels.items() if name in table.columns}
     doubtful = {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns}
+    doubtful = _doubt_incomplete(sites, table) | doubtful
     return replace(proposal, table=table, ignored=ignored, rare=rare, rare_levels=rare_levels, doubtful=doubtful)
 
 
-def count_complete(sites: Sites, table: Table) -> tuple[int, int]:
-    """Return how many rows of all sites the model can use, and how many have a target."""
-    rows = join_columns([read_split(source, table).training for source in sites.sources])
-    return len(Design(table).complete_rows(rows)), len(rows)
+def describe_privacy(request: RegressionRequest, unit: str) -> dict[str, str]:
+    """Return the `rounds` and the `[privacy]` section of the federation.toml."""
+    if not request.private:
+        return {"rounds": "10", "privacy": '[privacy]\nmechanism = "none"      # exact sums can disclose individuals\n'}
+    lines = ["[privacy]", 'mechanism = "ornstein-uhlenbeck"', f'unit = "{unit}"', "epsilon = 4.0", "delta = 1e-5"]
+    return {"rounds": "12", "privacy": "\n".join([*lines, "clip_norm = 1.0", ""])}
+
+
+def _doubt_incomplete(sites: Sites, table: Table) -> dict[str, str]:
+    """Return a remark on each input without which rows are left out."""
+    rows, design = join_columns([read_split(source, table).training for source in sites.sources]), Design(table)
+    remarks, complete = {}, len(design.complete_rows(rows))
+    for name, column in design.inputs.items():
+        cells = rows.values[name]
+        if lacking := np.count_nonzero(cells == len(column.levels) if column.kind == "category" else np.isnan(cells)):
+            remedy = "add its levels" if column.kind == "category" else 'set missing = "column"'
+            remarks[name] = f"is missing or rare in {lacking} rows, which are left out: {remedy}, or leave it out"
+    if complete <= len(design.terms):
+        causes = "; ".join(f"{name!r} {remark.partition(',')[0]}" for name, remark in remarks.items())
+        raise TaskError(
+            f"expected more complete rows than the {len(design.terms)} terms, got {complete} of {len(rows)}: choose "
+            f"fewer columns with --input. {causes}"
+        )
+    return remarks
 
 
 def _adapt_target(sites: Sites, content: dict[str, Any], request: RegressionRequest) -> str:
@@ -111,6 +134,9 @@ def _adapt_target(sites: Sites, content: dict[str, Any], request: RegressionRequ
             raise SettingsError("--bounds", ["expected --family gaussian or poisson"])
         return family
     _refuse_invalid(sites, target, "counts from 0 on" if family == "poisson" else "numbers", family == "poisson")
+    if request.private and request.bounds is None:
+        problem = f"differential privacy needs public bounds on {target!r}: pass --bounds LOW HIGH, or --no-privacy"
+        raise SettingsError("--bounds", [problem])
     if request.exposure:
         _refuse_invalid(sites, request.exposure, "exposures that are numbers from 0 on")
     content["task"], content["columns"][target] = "regression", {"kind": "numeric", "range": request.bounds}

@@ -30,11 +30,17 @@ def section(table: Table, ignored: Mapping[str, str] | None = None) -> str:
         *(f"# {_toml(name)} {reason}" for name, reason in (ignored or {}).items()),
         f"ignore = {_list(table.ignore)}",
         *([f"{_LEARNED}learned = {_list(table.learned)}"] if table.learned else []),
+        *(_regression(table) if table.is_regression else []),
         "",
         "[table.columns]",
         *(f"{_key(name)} = {_inline(column.model_dump(mode='json'))}" for name, column in table.columns.items()),
     ]
     return "\n".join(lines) + "\n"
+
+
+def _regression(table: Table) -> list[str]:
+    own = table.regression.model_dump(mode="json", exclude_none=True)
+    return ["", f"[table.{table.model}]", *(f"{name} = {_toml(value)}" for name, value in own.items())]
 
 
 def replaced(text: str, table: Table) -> str:

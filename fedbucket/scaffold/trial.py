@@ -14,6 +14,7 @@ from fedbucket.exchange.settings import FileFormat, Table, check_identifier
 from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.learners.additive.defaults import MAX_FEATURES, count_features, refuse_too_wide
 from fedbucket.scaffold import fill
+from fedbucket.scaffold.regression import RegressionRequest, describe_privacy, propose_regression
 from fedbucket.scaffold.section import section
 from fedbucket.tables.checking import Checked, check
 from fedbucket.tables.declaring import format_declaration, toml_value
@@ -32,6 +33,7 @@ def federation_from(
     target: str | None = None,
     model: str | None = None,
     person: str | None = None,
+    regression: RegressionRequest | None = None,
 ) -> tuple[list[Path], Proposal]:
     """Write a federation folder at `path`, named for its last part, and return its files and what was proposed.
 
@@ -41,6 +43,7 @@ def federation_from(
         files: files, folders of shards, or URLs of objects or prefixes in buckets.
         model: the value of `table.model`. None takes "additive", or a linear model for a table that is too wide for it.
         person: the column that identifies a person; None looks for one, and "" takes none.
+        regression: asks for a generalised linear model or a survival model.
 
     Raises:
         SettingsError: the folder exists, or a name cannot be a federation's or a client's.
@@ -52,20 +55,29 @@ def federation_from(
     clients = _clients(files)
     with tempfile.TemporaryDirectory() as cache:
         sites = Sites([data_source(Path(), file, Path(cache)) if isinstance(file, str) else file for file in files])
-        proposal = _propose_model(sites, target, model, person)
+        if regression is None:
+            proposal = _propose_model(sites, target, model, person)
+        else:
+            proposal = propose_regression(sites, target, person, regression)
         sources = dict(zip(clients, sites.sources, strict=True))
         checked = {client: check(source, proposal.table) for client, source in sources.items()}
-    unit = "person" if proposal.table.person and proposal.table.uses_sums else "example"
+    is_exact = regression is not None and not regression.private
+    unit = "person" if proposal.table.person and proposal.table.uses_sums and not is_exact else "example"
     roster = [
         f'[[client]]\nid = "{client}"\nexamples = {declared_examples(file, checked[client], proposal.table, unit)}\n'
         for client, file in clients.items()
     ]
     contents = {
         "federation.toml": fill(
-            "table-additive.toml" if proposal.table.uses_sums else "table.toml",
+            "table-regression.toml"
+            if regression
+            else "table-additive.toml"
+            if proposal.table.uses_sums
+            else "table.toml",
+            **(describe_privacy(regression, unit) if regression else {}),
             name=path.name,
             unit=unit,
-            quorum=str(min(_QUORUM, len(clients))),
+            quorum=str(len(clients) if regression else min(_QUORUM, len(clients))),
             learning_rate=str(_RATES[proposal.table.task]),
             table=section(proposal.table, proposal.ignored),
             clients="\n".join(roster),
@@ -78,7 +90,8 @@ def federation_from(
         doubt = f"loses a class or most of its values at {client}, whose client.toml accepts that"
         proposal = replace(proposal, doubtful=dict.fromkeys(lost, doubt) | dict(proposal.doubtful))
         declaration = format_declaration(_complete_declaration(sources[client], proposal.table, lost))
-        text = fill("table-client.toml", name=path.name, client=client, data=toml_value(data), unit=unit)
+        template = "table-exact-client.toml" if is_exact else "table-client.toml"
+        text = fill(template, name=path.name, client=client, data=toml_value(data), unit=unit)
         contents[f"clients/{client}.toml"] = text + (declaration and f"\n# How this file is written.\n{declaration}")
     for name, content in contents.items():
         (path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -89,7 +89,7 @@ def check(path: str | Path, table: Table, observe: Callable[[RawBlock], None] | 
         splitter.add(block)
         totals.update(_fates(table, block))
         for name, column in table.columns.items():
-            counts = _unfit(column, block[name], strays[name])
+            counts = _unfit(column, block[name], strays[name], name in table.non_negative)
             cells.update({(name, kind): count for kind, count in counts.items()})
         if table.version == 1:
             rows.update(map(hash, zip(*(block[name] for name in table.columns), strict=True)))
@@ -162,7 +162,9 @@ def _fates(table: Table, block: Block) -> Mapping[str, int]:
     return found
 
 
-def _unfit(column: Numeric | Category | Date, cells: Sequence[str], strays: Counter[str]) -> dict[str, int]:
+def _unfit(
+    column: Numeric | Category | Date, cells: Sequence[str], strays: Counter[str], from_zero: bool
+) -> dict[str, int]:
     """Count the missing, outside and unreadable cells, and add the texts that are not understood to `strays`."""
     if isinstance(cells, ParsedCells):
         missing = cells.missing
@@ -174,7 +176,7 @@ def _unfit(column: Numeric | Category | Date, cells: Sequence[str], strays: Coun
         unused = (places(column, cells) == len(column.levels)) & ~missing
         counts = {"outside": int(unused.sum())}
     else:
-        found, (low, high) = values(column, cells), _expected_range(column)
+        found, (low, high) = values(column, cells), (0, np.inf) if from_zero else _expected_range(column)
         unused = np.isnan(found) & ~missing
         counts = {"outside": int(((found < low) | (found > high)).sum()), "unreadable": int(unused.sum())}
     if unused.any() and len(strays) < _MOST_STRAYS:

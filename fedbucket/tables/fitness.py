@@ -95,7 +95,11 @@ def list_losses(checked: Checked, table: Table) -> Iterator[tuple[str, str]]:
     for name, counts in checked.columns.items():
         column, strays = table.columns[name], checked.strays.get(name, {})
         examples, present = ", ".join(map(repr, list(strays)[:3])), checked.rows - counts.missing
-        if isinstance(column, Category):
+        if name in table.non_negative and (invalid := counts.outside + counts.unreadable):
+            yield name, f"{invalid} values are negative or not numbers: correct them, or declare `missing` codes"
+        elif table.survival is not None and name == table.target and strays:
+            yield name, f"has unknown event codes, such as {examples}: correct them, or declare their `levels`"
+        elif isinstance(column, Category):
             if not strays:
                 continue
             advice = f'declare `levels = {{ {toml_value(next(iter(strays)))} = "…" }}`'

@@ -132,6 +132,12 @@ class Table(Document):
         return self.survival.event if self.survival else self.classes[0 if reference == self.classes[1] else 1]
 
     @property
+    def non_negative(self) -> list[str]:
+        """The columns of times, exposures and counts."""
+        names = (self.survival and self.survival.time, self.exposure, self.family == "poisson" and self.target)
+        return [name for name in names if isinstance(name, str)]
+
+    @property
     def unscaled(self) -> list[str]:
         """The numeric and date inputs without an agreed centre and scale."""
         numbers = {name: column for name, column in self.features.items() if not isinstance(column, Category)}

@@ -8,6 +8,7 @@ The sums are exact and not bounded, so they can disclose individuals.
 from functools import cached_property
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.exchange.sums import FIT, SumRound
 from fedbucket.learners.regression import families
@@ -171,7 +172,7 @@ class ExactLearner(SumLearner):
             "fit.last": np.array([objective, -1.0 if is_start else counts[0], size]),
         }
 
-    def _invert(self, information: Floats) -> tuple[Floats, Floats]:
+    def _invert(self, information: Floats) -> tuple[Floats, NDArray[np.bool_]]:
         """Return the inverse over the free terms, and which terms are linear combinations of others."""
         free = information[self._free, self._free]
         diagonal = np.diag(free)

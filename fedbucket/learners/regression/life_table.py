@@ -71,7 +71,7 @@ class LifeTable:
         observed = (np.minimum(times, grid[-1]) - grid[interval]) / np.diff(grid)[interval]
         left = start + len(grid) - 1 + interval
         cells = [(start + interval, died * 1.0), (left, ~died * (1 - observed)), (left + 1, ~died * observed)]
-        return sum((np.bincount(cell, weights * share, self.size) for cell, share in cells), np.zeros(self.size))
+        return np.asarray(sum(np.bincount(cell, weights * share, self.size) for cell, share in cells), np.float64)
 
     def step(self, total: Total) -> dict[str, Floats]:
         """Return the tensors after the round."""

@@ -32,7 +32,7 @@ _PIECE_RIDGE = 1.0  # likewise, of the intervals' deviations from their common h
 _LEAST_GAIN = 0.15  # of an early step
 _LONGEST_STEP = 1.5  # root mean square of an early step's change to the linear predictors
 # The root mean square noise in the linear predictors, up to which a log link is linear enough for the intervals.
-_LARGEST_BLUR = {"poisson": 0.2, None: 0.2}
+_LARGEST_BLUR = {"poisson": 0.15, None: 0.15}
 
 
 class PrivateLearner(SumLearner):
@@ -128,8 +128,8 @@ class PrivateLearner(SumLearner):
         noise_sd = total.noise_sd / np.sqrt(TOTAL_SHARE)
         rows = max(counted, 3 * noise_sd, 1.0)
         values, vectors = np.linalg.eigh(gram)
-        floor = _spectral_norm(total.noise_sd / np.sqrt(GRAM_SHARE), self._terms) / 2 + 1e-9 * rows
-        variances = (np.maximum(values, 0) + floor) * self._sums.typical_norm**2 / rows
+        values = _denoise(values, _spectral_norm(total.noise_sd / np.sqrt(GRAM_SHARE), self._terms)) + 1e-9 * rows
+        variances = values * self._sums.typical_norm**2 / rows
         whitening = vectors / np.sqrt(variances * self._terms) @ vectors.T
         intercept, mean = self._fit_intercept(state, response, max(exposure, noise_sd, 1e-9), rows, noise_sd)
         weights = np.zeros(self._sums.parameters)
@@ -185,7 +185,7 @@ class PrivateLearner(SumLearner):
                 if parts.dispersion
                 else 1.0
             )
-            state |= self._conclude(state, inverse, scale * unpack_symmetric(meat, size), step, score_sd)
+            state |= self._conclude(state, np.asarray(inverse), scale * unpack_symmetric(meat, size), step, score_sd)
         return state
 
     def _damp(self, step: Floats, score: Floats, score_sd: float) -> Floats:
@@ -247,6 +247,14 @@ class PrivateLearner(SumLearner):
 def _spectral_norm(noise_sd: float, size: int) -> float:
     """Return the typical largest eigenvalue of the noise in an unpacked symmetric matrix."""
     return noise_sd * float(np.sqrt(2 * size))
+
+
+def _denoise(values: Floats, loudness: float) -> Floats:
+    """Return a noised matrix's eigenvalues, with those inside the noise replaced by an equal part of the trace."""
+    is_clear = values > loudness
+    clear = (values + np.sqrt(np.maximum(values**2 - loudness**2, 0))) / 2 * is_clear
+    rest = (values.sum() - clear.sum()) / max(np.count_nonzero(~is_clear), 1)
+    return np.where(is_clear, clear, np.clip(rest, loudness / 40, loudness / 2))
 
 
 def _estimate_dispersion(sums: Floats, noise_sd: float) -> float:

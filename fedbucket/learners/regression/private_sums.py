@@ -168,7 +168,7 @@ class PrivateSums:
         """Return Σ over rows and intervals of weight·aaᵀ, where a is the row with its interval's indicator."""
         main = inputs.T @ (weights.sum(axis=1, keepdims=True) * inputs)
         if not self.pieces:
-            return main
+            return np.asarray(main)
         side = PIECE_SCALE * inputs.T @ weights
         return np.block([[main, side], [side.T, np.diag(PIECE_SCALE**2 * weights.sum(axis=0))]])
 
