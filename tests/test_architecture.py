@@ -307,6 +307,7 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.scaffold.text_task",
     ),
     "local": ("fedbucket.local", "fedbucket.runs", "fedbucket.models"),
+    "lora": (),
     "mlflow": (),
     "pandas": (),
     "tensorboard": (),

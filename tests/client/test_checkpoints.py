@@ -27,6 +27,7 @@ from fedbucket.exchange.waking.events import ObjectCreated
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
 from fedbucket.learners.neural.training import _batches
+from tests.learners.neural.tasks import make_task
 from tests.support.buckets import Bucket, Clock, contents
 from tests.support.federation import TIME_LIMIT, Federation
 from tests.support.settings import client_settings, federation_settings
@@ -234,12 +235,13 @@ def test_examples_that_were_used_before_are_not_loaded_again(tmp_path: Path):
 
 
 def test_the_order_of_batches_is_that_of_torch():
-    dataset = TensorDataset(torch.arange(11))
+    dataset = TensorDataset(torch.arange(11), torch.zeros(11))
+    task = make_task(model=lambda: torch.nn.Linear(1, 1), data=lambda *_: dataset)
     theirs, ours = torch.Generator().manual_seed(7), torch.Generator().manual_seed(7)
     loader = DataLoader(dataset, 4, shuffle=True, generator=theirs)
     for skip, drop_last in ((0, False), (0, False), (2, False), (3, False), (0, True)):
         expected = [batch[0].tolist() for batch in loader][skip : 2 if drop_last else 3]
-        assert [batch[0].tolist() for batch in _batches(dataset, 4, ours, skip, drop_last)] == expected
+        assert [batch.inputs.tolist() for (batch,) in _batches(task, dataset, 4, ours, skip, drop_last)] == expected
 
 
 # Noise.

@@ -177,7 +177,7 @@ FEDERATION_MISTAKES: list[tuple[str, Any, str]] = [
     ("round.max_update_norm", float("nan"), "a finite number"),
     ("round.patience", 3, "no such field"),
     ("train", MISSING, "is missing"),
-    ("train.optimizer", "lamb", "'sgd' or 'adam'"),
+    ("train.optimizer", "lamb", "'sgd', 'adam' or 'adamw'"),
     ("train.learning_rate", MISSING, "is missing"),
     ("train.learning_rate", 0, "greater than 0"),
     ("train.learning_rate", -0.1, "greater than 0"),

@@ -273,7 +273,7 @@ def test_examples_of_another_form_are_the_tasks_own_failure_before_anything_is_c
     pairs = """
     train_data = data
     def data(source, split):
-        return [((x, x), y) for x, y in train_data(source, split)]
+        return [((x, "text"), y) for x, y in train_data(source, split)]
     """
     federation = real(tmp_path, agreed(mechanism), pairs)
     with pytest.raises(TaskError, match=r"task\.py: data\(.*\) gave a first example of \(\(a tensor"):
