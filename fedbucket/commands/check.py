@@ -4,6 +4,7 @@ import json
 import shutil
 import sys
 import tempfile
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,8 @@ from fedbucket.client.data import client_source
 from fedbucket.commands.terminal import FILE, plain_errors
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import (
+    ClientSettings,
+    FederationSettings,
     FileFormat,
     read_client,
 )
@@ -20,6 +23,7 @@ from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.exchange.visible import is_visible, visible
 from fedbucket.models.files import replacing
 from fedbucket.operations.agreed_settings import find_agreed_settings, find_task_file
+from fedbucket.operations.preflight import run_preflight
 from fedbucket.operations.table_check import check_table, describe_findings
 from fedbucket.tables.declaring import format_declaration, update_declaration
 from fedbucket.tables.fitness import assess
@@ -33,32 +37,62 @@ from fedbucket.tables.sources import Source
 @click.option("--fix", is_flag=True, help="Write the detected [file] section into CLIENT, then check again.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(client: Path, federation: str | None, as_json: bool, fix: bool = False) -> None:
-    """Check your table against the agreed schema.
+    """Check your data and the task before training.
 
-    CLIENT is a client.toml. The [table] schema is read from its parent bucket, or, before the start, from
-    federation.toml beside or above CLIENT. In a consortium, the default is the newest study. Nothing is sent. The
-    output is computed without noise, so keep it private. Exits with 1 if the table does not match.
+    CLIENT is a client.toml. A table is checked against the agreed [table] schema, and a PyTorch or NumPy task gets the
+    preflight of `run`. The settings are read from the parent bucket, or, before the start, from federation.toml beside
+    or above CLIENT. In a consortium, the default is the newest study. Nothing is sent. The output is computed without
+    noise, so keep it private. Exits with 1 if a check fails.
     """
     with plain_errors(), show_reading(sys.stderr), tempfile.TemporaryDirectory() as cache:
         own = read_client(client)
         settings = find_agreed_settings(client, own, federation)
-        if settings.table is None:
-            raise SettingsError(settings.name, ["table: is missing: there is no agreed schema to check against"])
-        folder = client.resolve().parent
-        source = client_source(folder, own, Path(cache))
-        fitness = assess(source, settings.table)
-        for _ in range(2 * fix):  # another encoding can reveal more columns
-            if fitness.proposed is not None:
-                _write_declaration(client, fitness.proposed)
-                fitness = assess(source := Source.of(source, fitness.proposed), settings.table)
-        found = check_table(fitness, source, own, settings, find_task_file(folder, own, settings))
-        click.echo(
-            _as_json(found)
-            if as_json
-            else visible("\n".join(describe_findings(found, own.data if in_bucket(own.data) else source)))
-        )
+        if settings.table is not None:
+            found, lines = _check_table(client, own, settings, Path(cache), fix)
+        elif fix:
+            raise SettingsError(settings.name, ["table: is missing: --fix only detects the format of a table"])
+        else:
+            found, lines = _check_task(client, own, settings, Path(cache))
+        click.echo(_as_json(found) if as_json else visible("\n".join(lines)))
         if not found["fits"]:
             raise SystemExit(1)
+
+
+def _check_table(
+    client: Path, own: ClientSettings, settings: FederationSettings, cache: Path, fix: bool
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the findings for JSON and for the terminal. The preflight runs once the table fits."""
+    assert settings.table is not None, "only a table has a schema"
+    folder = client.resolve().parent
+    source = client_source(folder, own, cache)
+    fitness = assess(source, settings.table)
+    for _ in range(2 * fix):  # another encoding can reveal more columns
+        if fitness.proposed is not None:
+            _write_declaration(client, fitness.proposed)
+            fitness = assess(source := Source.of(source, fitness.proposed), settings.table)
+            own = read_client(client)
+    task = find_task_file(folder, own, settings)
+    found = check_table(fitness, source, own, settings, task)
+    preflight = run_preflight(own, folder, settings, task, cache) if found["fits"] else None
+    found["preflight"] = asdict(preflight) if preflight else None
+    if preflight and preflight.outcome == "refused":
+        found["fits"] = False
+    *lines, verdict = describe_findings(found, own.data if in_bucket(own.data) else source)
+    return found, [*lines, *(preflight.describe() if preflight else ()), verdict]
+
+
+def _check_task(
+    client: Path, own: ClientSettings, settings: FederationSettings, cache: Path
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the findings on a task without a schema. The preflight is the only check, so it must run and pass."""
+    folder = client.resolve().parent
+    preflight = run_preflight(own, folder, settings, find_task_file(folder, own, settings), cache)
+    if preflight is None:
+        raise SettingsError(settings.name, ["table: is missing: there is no agreed schema to check against"])
+    fits = preflight.outcome == "passed"
+    found = {"client": own.id, "federation": settings.name, "fits": fits, "preflight": asdict(preflight)}
+    verdict = f"{own.id} {'is' if fits else 'is not'} ready for {settings.name}; nothing was sent"
+    return found, [*preflight.describe(), verdict]
 
 
 def _as_json(found: dict[str, Any]) -> str:

@@ -13,6 +13,7 @@ from fedbucket.client.studies.tasks import find_task, installed_here, read_insta
 from fedbucket.exchange.errors import ConsentRefused, FedbucketError, StoreError
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
 from fedbucket.learners.built_in import task_file
+from fedbucket.operations.preflight import Outcome, Preflight, run_preflight
 from fedbucket.operations.table_check import check_table, describe_findings
 from fedbucket.tables.fitness import assess
 
@@ -27,11 +28,13 @@ class LocalChecks:
         task_problem: why the deployment cannot run the study's task; None if it can.
         data: "unreadable" if this person cannot read them, "unchecked" if there is no schema to check them against.
         details: what was found in the data. It has no noise, so it is not for the sheet.
+        preflight: the outcome of trying the task on the data; None if the study trains no task.
     """
 
     task_problem: str | None
     data: DataVerdict
     details: list[str] = field(default_factory=list)
+    preflight: Outcome | None = None
 
 
 def run_local_checks(member: Member, folder: Path, settings: FederationSettings) -> LocalChecks:
@@ -40,7 +43,19 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     if not settings.uses_sums:
         with suppress(ConsentRefused):  # an approver's machine needs neither PyTorch nor the task
             task_path = task_file(folder, find_task(installed_here(member), settings))
-    return LocalChecks(_check_task(member, settings), *_check_data(member.client.settings, folder, settings, task_path))
+    client = member.client.settings
+    with TemporaryDirectory() as cache:
+        data, details = _check_data(client, folder, settings, task_path, Path(cache))
+        if settings.uses_sums:
+            preflight = None
+        elif task_path is None:
+            preflight = Preflight("not run", ["the task, or PyTorch, is not installed on this machine"])
+        elif data in {"unfit", "unreadable"}:
+            preflight = Preflight("not run", ["it needs data that can be read and that fit"])
+        else:
+            preflight = run_preflight(client, folder, settings, task_path, Path(cache))
+    details += preflight.describe() if preflight else ()
+    return LocalChecks(_check_task(member, settings), data, details, preflight.outcome if preflight else None)
 
 
 def _check_task(member: Member, settings: FederationSettings) -> str | None:
@@ -56,7 +71,7 @@ def _check_task(member: Member, settings: FederationSettings) -> str | None:
 
 
 def _check_data(
-    client: ClientSettings, folder: Path, settings: FederationSettings, task_path: Path | None
+    client: ClientSettings, folder: Path, settings: FederationSettings, task_path: Path | None, cache: Path
 ) -> tuple[DataVerdict, list[str]]:
     access = check_data(client, folder)
     if access.came == "empty":
@@ -66,9 +81,8 @@ def _check_data(
     if settings.table is None:
         return "unchecked", []
     try:
-        with TemporaryDirectory() as cache:
-            source = client_source(folder, client, Path(cache))
-            found = check_table(assess(source, settings.table), source, client, settings, task_path)
+        source = client_source(folder, client, cache)
+        found = check_table(assess(source, settings.table), source, client, settings, task_path)
     except (StoreError, OSError) as error:
         return "unreadable", [str(error)]
     except FedbucketError as error:

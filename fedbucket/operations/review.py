@@ -203,6 +203,8 @@ def _list_refusals(
         refusals.append(checks.task_problem)
     if checks is not None and checks.data == "unfit":
         refusals.append("the local data do not fit: correct them (`fedbucket check` helps), or use --decline data")
+    if checks is not None and checks.preflight == "refused":
+        refusals.append("the task failed its preflight: `fedbucket check` prints why. Fix that, or use --decline task")
     if payment is not None and not payment.cost.affordable_rounds:
         refusals.append("the privacy budget cannot pay for a single round: raise it, or use --decline budget")
     return refusals

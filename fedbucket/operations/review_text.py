@@ -22,7 +22,7 @@ _DATA = {
     "fits": "The local data fit the study's schema.",
     "unfit": "WARNING: The local data do not fit the study.",
     "unreadable": "WARNING: The local data were not checked: they cannot be read from here.",
-    "unchecked": "The local data were not checked: a custom task has no schema.",
+    "unchecked": "The local data were not checked against a schema: a custom task has none.",
 }
 _SHOWN_ELSEWHERE = {"name", "study.members_sha256", "study.purpose"}
 _SHEET_NAMES, _SHEET_CHANGES, _SHEET_VALUE = 30, 6, 40  # names, changes and characters of a value that fit one page

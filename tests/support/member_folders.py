@@ -102,7 +102,7 @@ class MemberFolders:
     def fingerprint(self):
         return read_members(self.bucket, NAME).fingerprint
 
-    def start(self, study="first", terms=None, model=None, **sections):
+    def start(self, study="first", terms=None, model=None, task=BUILT_IN["table"], **sections):
         own = {"purpose": "Who falls ill?", "members_sha256": read_members(self.bucket, NAME).sha256} | (terms or {})
         content = {
             "name": f"{NAME}.{study}",
@@ -115,7 +115,7 @@ class MemberFolders:
             "client": [{"id": entry.id, "examples": ROWS} for entry in self.entries],
         }
         settings = validate(FederationSettings, content | sections, "test")
-        propose(self.bucket, settings, model or first_model(BUILT_IN["table"], settings))
+        propose(self.bucket, settings, model or first_model(task, settings))
         self.sweep("birch")
         return settings
 

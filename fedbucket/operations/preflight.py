@@ -1,0 +1,73 @@
+"""The preflight of `run`, for `check` and `approve`. Real rows decide it, so its result must stay with the client."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from fedbucket.client.deployment import open_training
+from fedbucket.exchange.errors import FedbucketError, SettingsError, StoreError
+from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.extras import require_extra
+from fedbucket.learners.arrays.kind import is_array_task
+from fedbucket.learners.built_in import BUILT_IN
+
+Outcome = Literal["passed", "refused", "not run"]
+_LOCAL_FAULTS = (ImportError, OSError, SettingsError, StoreError)  # a missing library, file, device or permission
+
+
+@dataclass(frozen=True)
+class Preflight:
+    """The result of trying a task on a client's data.
+
+    Attributes:
+        messages: the notes of a task that passed, or the reason for another outcome.
+    """
+
+    outcome: Outcome
+    messages: list[str]
+
+    def describe(self) -> Iterator[str]:
+        """Yield lines for a terminal."""
+        if self.outcome == "passed":
+            yield "preflight passed: the task can train on these data"
+            yield from (f"note: {note}" for note in self.messages)
+        else:
+            yield f"preflight {self.outcome}: {'; '.join(self.messages)}"
+
+
+def run_preflight(
+    client: ClientSettings, folder: Path, settings: FederationSettings, task: Path | None, cache: Path
+) -> Preflight | None:
+    """Try a task from its own initial weights. Nothing is charged or sent. Return None if no task is trained.
+
+    Args:
+        folder: that of the client.toml.
+        task: the task's file; None for a model that is fitted from sums.
+        cache: a folder for data that lie in a bucket.
+    """
+    if task is None or task == BUILT_IN["statistics"]:
+        return None
+    if settings.entry(client.id) is None:
+        return Preflight("not run", [f"{settings.name} does not list {client.id} as a client"])
+    if not task.is_file():
+        return Preflight("not run", [f"{task}: no such file; expected the task that the agreement names"])
+    try:
+        if not is_array_task(task):
+            require_extra("client")
+    except FedbucketError as error:
+        return Preflight("not run", [str(error)])
+    agreement = Agreement(federation=settings.name, task=str(task))  # names the task, and consents to nothing
+    try:
+        with redirect_stdout(sys.stderr):  # what a task prints would corrupt --json
+            training = open_training(client.model_copy(update={"agreement": (agreement,)}), task, folder, cache)
+            return Preflight("passed", training.look(settings).notes)
+    except (FedbucketError, OSError) as error:
+        return Preflight("not run" if _is_local_fault(error) else "refused", [str(error)])
+
+
+def _is_local_fault(error: BaseException | None) -> bool:
+    """Return whether the cause lies with this machine, so that the task may still train where it is deployed."""
+    return error is not None and (isinstance(error, _LOCAL_FAULTS) or _is_local_fault(error.__cause__))
