@@ -363,7 +363,7 @@ def test_without_a_privacy_section_both_ways_to_write_it_are_shown(clinic: Path,
     change(clinic / "federation.toml", '[privacy]\nmechanism = "none"', "")
     told = said("run", "clinic/federation.toml")
     assert "privacy: is missing" in told
-    assert 'Without any noise that is [privacy] mechanism = "none"' in told
+    assert 'To turn differential privacy off: [privacy] mechanism = "none"' in told
     assert '[privacy] mechanism = "ornstein-uhlenbeck" unit = "example"' in told
 
 
@@ -601,7 +601,7 @@ def test_a_task_that_has_changed_since_the_run_is_told(clinic: Path, said: Said)
 def test_runs_of_the_same_data_say_that_what_they_spend_adds_up(clinic: Path, said: Said) -> None:
     protect_examples(clinic)
     assert "adds up" not in said("run", "clinic/federation.toml", status=0)
-    assert "what all runs spend of ε on the same data adds up" in said(
+    assert "the ε of all runs on the same data adds up" in said(
         "run", "clinic/federation.toml", "--out", "runs/other", status=0
     )
 
