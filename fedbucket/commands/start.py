@@ -50,6 +50,7 @@ _NO_MODEL = (
 @click.option("--without", multiple=True, metavar="CLIENT", help="Leave a member out of the study.")
 @click.option("--with", "including", multiple=True, metavar="CLIENT", help="Include a member that --from left out.")
 @click.option("--statistics", is_flag=True, help="Release only histograms of the table, and fit no model.")
+@click.option("--by", metavar="COLUMN", help="With --statistics: add means, and divide the results by this category.")
 @click.option(
     "--secure-aggregation/--no-secure-aggregation",
     "masked",
@@ -73,6 +74,7 @@ def command(
     statistics: bool = False,
     masked: bool | None = None,
     allow_weaker: bool = False,
+    by: str | None = None,
 ) -> None:
     """Start a federation, or propose a study to a consortium.
 
@@ -87,6 +89,8 @@ def command(
         raise click.UsageError("expected either FEDERATION or --from STUDY")
     if earlier is not None and name is None:
         raise click.UsageError("--from needs --name for the new study")
+    if by is not None and not statistics:
+        raise click.UsageError("--by needs --statistics")
     with plain_errors():
         draft = read_toml(federation) if federation else {}
         if purpose is None and consortium is None and earlier is None and "study" not in draft:
@@ -98,6 +102,7 @@ def command(
             click.echo(f'\nclients pin, in client.toml:\nsettings_sha256 = "{settings.sha256}"')
             return
         changes = dict(map(parse_change, changed)) | ({"table.model": "statistics"} if statistics else {})
+        changes |= {} if by is None else {"table.baseline.by": by}
         digest = sha256(task.read_bytes()) if task and task not in BUILT_IN.values() else None
         request = StudyRequest(name, purpose, changes, without, including, masked, digest)
         store = open_store(parent)

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from fedbucket.commands.terminal import FILE, plain_errors
+from fedbucket.exchange.settings.cohort import Baseline
 from fedbucket.exchange.statement import SCRATCH_LEDGERS
 from fedbucket.exchange.visible import visible
 from fedbucket.report.study_statistics import describe_column
@@ -23,6 +24,8 @@ from fedbucket.wording import count
 @click.option("--json", "as_json", is_flag=True, help="Print only JSON on standard output.")
 @click.option("--parent", metavar="URL", help="Instead of FEDERATION: the bucket of a finished statistics study.")
 @click.option("--study", metavar="NAME", help="With --parent: the study, if the bucket holds several.")
+@click.option("--means", is_flag=True, help="Measure the baseline table's means instead of estimating them from bins.")
+@click.option("--by", metavar="COLUMN", help="Divide the baseline table by this category. Implies --means.")
 def command(
     federation: Path | None,
     epsilon: float,
@@ -30,8 +33,10 @@ def command(
     as_json: bool,
     parent: str | None = None,
     study: str | None = None,
+    means: bool = False,
+    by: str | None = None,
 ) -> None:
-    """Compute private histograms, ranges and categories.
+    """Compute private histograms, ranges and a baseline table.
 
     FEDERATION is a federation.toml with a [table]. Its clients run on this machine, and the counts are charged to their
     privacy ledgers. Ranges and levels listed as `learned` are replaced in FEDERATION by differentially private ones.
@@ -40,19 +45,28 @@ def command(
     """
     if (federation is None) == (parent is None) or (study and not parent):
         raise click.UsageError("expected either FEDERATION, or --parent URL with an optional --study")
+    if parent and (means or by):
+        raise click.UsageError(
+            "a finished study cannot be regrouped: propose one with `start --statistics --by COLUMN`"
+        )
+    baseline = Baseline(by=by or None) if means or by else None
     with plain_errors("tables"):
-        from fedbucket.local.statistics import describe, describe_published
+        from fedbucket.local.statistics import BASELINE_CSV, describe, describe_published
         from fedbucket.runs.lookup import parent_bucket
 
         if federation is not None:
-            found, page = describe(federation, epsilon, out, None if as_json else sys.stderr)
+            found, page = describe(federation, epsilon, out, None if as_json else sys.stderr, baseline)
         else:
             store, name = parent_bucket(str(parent), study)
             found, page = describe_published(store, name, out or Path("runs") / name)
-        click.echo(json.dumps(found, indent=2, ensure_ascii=False) if as_json else _in_words(found, federation, page))
+        click.echo(
+            json.dumps(found, indent=2, ensure_ascii=False)
+            if as_json
+            else _in_words(found, federation, page, page.with_name(BASELINE_CSV))
+        )
 
 
-def _in_words(found: dict[str, Any], federation: Path | None, page: Path) -> str:
+def _in_words(found: dict[str, Any], federation: Path | None, page: Path, baseline: Path) -> str:
     lines = [f"{name}: {describe_column(column)}" for name, column in found["columns"].items()]
     lines += ["", f"each count has noise of ± {found['error']:.0f} (one standard deviation, by theory)"]
     if any(column.get("quantiles") for column in found["columns"].values()):
@@ -69,4 +83,4 @@ def _in_words(found: dict[str, Any], federation: Path | None, page: Path) -> str
         lines.append("levels with too few rows for this noise now count as other; the names of the rest add at most δ")
     if found["learned"]:
         lines.append(f"too few rows for this noise, still learned from data: {', '.join(found['learned'])}")
-    return visible("\n".join([*lines, f"look at: {page}"]))
+    return visible("\n".join([*lines, f"baseline table: {baseline}", f"look at: {page}"]))

@@ -11,9 +11,11 @@ from fedbucket.exchange.promise import epsilon_if_masks_fail
 from fedbucket.exchange.public import newest_model, read_settings
 from fedbucket.exchange.records import Finished
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table
+from fedbucket.exchange.settings.cohort import Baseline, describe_criteria
 from fedbucket.exchange.statement import privacy_statement
 from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
+from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.estimates import Counting, agreed, count_error, counting, histograms
 from fedbucket.learners.sum_learner import State
 from fedbucket.local.delivery import Queue
@@ -21,9 +23,13 @@ from fedbucket.local.federation import LocalFederation
 from fedbucket.local.lock import alone
 from fedbucket.local.pool import Pool
 from fedbucket.local.progress import Progress
+from fedbucket.report.baseline_table import format_csv
 from fedbucket.report.statistics import render
+from fedbucket.report.study_statistics import read_statistics
 from fedbucket.runs.folder import FederationFolder, LocalSettings, RunFolder, read_folder
 from fedbucket.scaffold.section import replaced
+
+BASELINE_CSV = "baseline.csv"
 
 
 class Counted(NamedTuple):
@@ -75,26 +81,28 @@ def _agreeing(own: ClientSettings, federation: str, settings: FederationSettings
     return own.model_copy(update={"agreement": tuple(agreements)})
 
 
-def describe(federation: Path, epsilon: float, out: Path | None, show: TextIO | None) -> tuple[dict[str, Any], Path]:
+def describe(
+    federation: Path, epsilon: float, out: Path | None, show: TextIO | None, baseline: Baseline | None = None
+) -> tuple[dict[str, Any], Path]:
     """Count the columns of a federation, write the page, and replace learned ranges and levels in its settings file.
 
     Args:
         out: the folder of the federation's run; runs/NAME if None.
+        baseline: replaces the federation's `table.baseline`.
 
     Returns:
         The result as JSON content, and the path of the page.
     """
     folder = read_folder(federation)
     home = (out or Path("runs") / folder.settings.name).resolve()
-    study = counting(folder.settings, epsilon)
+    study = counting(folder.settings, epsilon, baseline)
     counted = count(folder, home, study.settings, show)
     table = agreed(study, counted.state)
     scratch = [name for name, own in folder.clients.items() if own.state is None]
     result = {"federation": f"{folder.settings.name}-counts", "scratch_ledgers": scratch} | _result(
         study, counted, table
     )
-    page = home / "statistics.html"
-    page.write_text(render(result), encoding="utf-8")
+    page = _write_result(result, home)
     if table != study.table:
         federation.write_text(replaced(federation.read_text(encoding="utf-8"), table), encoding="utf-8")
     return result, page
@@ -103,18 +111,29 @@ def describe(federation: Path, epsilon: float, out: Path | None, show: TextIO | 
 def describe_published(parent: Store, federation: str, out: Path) -> tuple[dict[str, Any], Path]:
     """Return the result of a finished statistics study in a parent bucket, and the path of its page in `out`."""
     settings = read_settings(parent, federation)
-    if settings.table is None or settings.table.model != "statistics" or settings.guarantee is None:
-        raise SettingsError(federation, ["expected a study that `fedbucket start --statistics` proposed, with an ε"])
+    if settings.table is None or settings.table.model != "statistics":
+        raise SettingsError(federation, ["expected a study that `fedbucket start --statistics` proposed"])
     finished = find(parent, str(keys.Finished(federation)), Finished)
     if finished is None or finished.round < settings.total_rounds:
         state = "ended before it counted" if finished else "has not finished"
         raise RunStopped(f"{federation} {state}: see `fedbucket status`")
-    study = Counting(settings, settings.table, settings.guarantee, count_error(settings))
     counted = read_counts(parent, settings)
-    result = {"federation": federation, "scratch_ledgers": []} | _result(study, counted, settings.table)
+    result: dict[str, Any] = {"federation": federation, "scratch_ledgers": []}
+    if settings.guarantee is None:
+        exact = read_statistics(parent, settings, settings.total_rounds) or {}
+        result |= {"epsilon": None, "replaced": [], "learned": []} | exact
+    else:
+        study = Counting(settings, settings.table, settings.guarantee, count_error(settings))
+        result |= _result(study, counted, settings.table)
+    return result, _write_result(result, out)
+
+
+def _write_result(result: dict[str, Any], out: Path) -> Path:
+    """Write the page and the baseline table into the folder `out`, and return the page's path."""
     out.mkdir(parents=True, exist_ok=True)
+    (out / BASELINE_CSV).write_text(format_csv(result["baseline"]), encoding="utf-8", newline="")
     (page := out / "statistics.html").write_text(render(result), encoding="utf-8")
-    return result, page
+    return page
 
 
 def _result(study: Counting, counted: Counted, table: Table) -> dict[str, Any]:
@@ -129,6 +148,8 @@ def _result(study: Counting, counted: Counted, table: Table) -> dict[str, Any]:
         "epsilon_if_masks_fail": epsilon_if_masks_fail(study.settings),
         "statement": str(privacy_statement(study.settings.model_copy(update={"table": shown}))),
         "error": study.error,
+        "inclusion_criteria": describe_criteria(table.include) or None,
+        "baseline": baseline_table(study, counted.state),
         "replaced": [name for name in study.table.learned if name not in table.learned],
         "learned": list(table.learned),
         "columns": {

@@ -9,9 +9,11 @@ from fedbucket.aggregator.solved_model import SUM_DIGEST
 from fedbucket.exchange import keys
 from fedbucket.exchange.public import starting_clients
 from fedbucket.exchange.settings import FederationSettings, Guarantee
+from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.exchange.statement import privacy_statement
 from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
+from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.estimates import Counting, histograms
 
 
@@ -37,6 +39,8 @@ def read_statistics(store: Store, settings: FederationSettings, round_: int) -> 
         "not_counted": [client for client in settings.roster if client not in clients],
         "statement": str(privacy_statement(settings)),
         "error": error,
+        "inclusion_criteria": describe_criteria(table.include) or None,
+        "baseline": baseline_table(counting, state),
         "columns": {
             name: {"kind": table.columns[name].kind, "counts": each.counts, "quantiles": each.quantiles}
             for name, each in histograms(counting, state).items()

@@ -109,7 +109,7 @@ def list_losses(checked: Checked, table: Table) -> Iterator[tuple[str, str]]:
             frequent = sum(rows for rows in strays.values() if rows >= _FREQUENT or name == table.target)
             if empty and max(strays.values()) >= min(5, present / 10):
                 yield name, f"no row has the class {empty[0]!r}, and rows with {examples} would be left out: {advice}"
-            elif 2 * frequent > present or counts.outside == present:
+            elif (2 * frequent > present and name not in table.include) or counts.outside == present:
                 yield name, f"most values, such as {examples}, are not among {list(column.levels[:8])}: {advice}"
         elif counts.is_mostly_unfit(checked.rows):
             yield name, _describe_unfit(column, examples if counts.unreadable > counts.outside else "")

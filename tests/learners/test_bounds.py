@@ -24,11 +24,13 @@ TABLES = {
     "regression": table_of(INPUTS, 0),
     "categories": table_of({"ward": INPUTS["ward"]}),
     "statistics": table_of(INPUTS, model="statistics"),
+    "statistics with means": table_of(INPUTS, model="statistics", baseline={}),
+    "statistics by group": table_of(INPUTS, model="statistics", baseline={"by": "ward"}),
 }
 
 
 def learner_of(name, noise_sd=2.0):
-    return learner_for(Study(TABLES[name], 1 if name == "statistics" else 4, 2000, noise_sd))
+    return learner_for(Study(TABLES[name], 1 if name.startswith("statistics") else 4, 2000, noise_sd))
 
 
 def largest_moves(learner, probes, seed=0):

@@ -188,6 +188,11 @@ class Table(Document):
         admitted = self.include[name].one_of if name in self.include else None
         return [index for index, level in enumerate(column.levels) if admitted is None or level in admitted]
 
+    def possible_levels(self, name: str) -> list[int]:
+        """Return the `included_levels`, and the index of all other texts if a used row can have one."""
+        other = len(getattr(self.columns[name], "levels", ()))
+        return self.included_levels(name) + ([] if name == self.target or name in self.include else [other])
+
     def contradictions(self) -> Iterator[str]:
         """Yield what does not fit together; the properties above are of a table without any."""
         for name, column in self.columns.items():

@@ -21,6 +21,7 @@ import numpy as np
 from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import Category, Date, FederationSettings, Guarantee, Numeric, Table, validate
+from fedbucket.exchange.settings.cohort import Baseline
 from fedbucket.learners.plans import study_of
 from fedbucket.learners.statistics.histograms import bins
 from fedbucket.learners.statistics.learner import StatisticsLearner
@@ -74,10 +75,13 @@ class Counting:
         return StatisticsLearner(study_of(self.settings))
 
 
-def counting(settings: FederationSettings, epsilon: float) -> Counting:
+def counting(settings: FederationSettings, epsilon: float, baseline: Baseline | None = None) -> Counting:
     """Return the statistics study for the federation of `settings`, at this ε and the federation's δ.
 
     It has the federation's clients, quorum and secure aggregation, and none of its settings for training.
+
+    Args:
+        baseline: replaces the federation's `table.baseline`.
 
     Raises:
         SettingsError: there is no [table], or no noise for single rows whose size is known beforehand.
@@ -95,6 +99,8 @@ def counting(settings: FederationSettings, epsilon: float) -> Counting:
     content["round"] = {name: content["round"][name] for name in ("quorum", "deadline")}
     content["privacy"] |= {"epsilon": epsilon, "clip_norm": 1.0, "debias": "exact"}
     content["table"]["model"] = "statistics"
+    if baseline is not None:
+        content["table"]["baseline"] = baseline.model_dump()
     for name in table.learned:  # a range that came from data must not shape the bins
         content["table"]["columns"][name].pop("range", None)
     # Other counts are another federation, and take another name: clients hold each name to its settings.
@@ -105,8 +111,8 @@ def counting(settings: FederationSettings, epsilon: float) -> Counting:
 
 def count_error(settings: FederationSettings) -> float:
     """Return the sd of the noise in each count of a statistics study, if all clients answer."""
-    study = study_of(settings)
-    return math.sqrt(len(study.table.columns)) * study.noise_at(StatisticsLearner(study).plan[-1].share)
+    learner = StatisticsLearner(study_of(settings))
+    return learner.count_scale * learner.study.noise_at(learner.plan[-1].share)
 
 
 def histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
@@ -150,7 +156,10 @@ def agreed(of: Counting, counts: State | Floats) -> Table:
     """
     columns, counted = dict(of.table.columns), _by_column(of, counts)
     for name in of.table.learned:
-        if change := _change(columns[name], *counted[name], of.error, of.threshold):
+        if name in of.table.include and (levels := of.table.include[name].one_of):  # they are agreed, and must stay
+            kept = tuple(dict.fromkeys(levels))
+            columns[name] = columns[name].model_copy(update={"levels": kept})
+        elif change := _change(columns[name], *counted[name], of.error, of.threshold):
             columns[name] = columns[name].model_copy(update=change)
     left = tuple(name for name in of.table.learned if columns[name] is of.table.columns[name])
     return of.table.model_copy(update={"columns": columns, "learned": left})
