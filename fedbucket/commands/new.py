@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from fedbucket.commands.terminal import TABLE, plain_errors
+from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.exchange.visible import visible
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import EXACT_SUMS
@@ -53,6 +54,12 @@ _BOTH = "GLM, survival: "
     metavar="COLUMN",
     help="With --from: the column that identifies a person; '' for none.  [default: detected]",
 )
+@click.option(
+    "--include",
+    multiple=True,
+    metavar="CONDITION",
+    help="With --from: use only rows such as 'age >= 18' or 'ward in a, b'. Repeatable.",
+)
 @click.option("--family", type=click.Choice(["gaussian", "binomial", "poisson"]), help="GLM  [default: by the target]")
 @click.option("--exposure", metavar="COLUMN", help="Poisson GLM: the time or population at risk.")
 @click.option("--bounds", type=(float, float), metavar="LOW HIGH", help="GLM: public bounds on a numeric target.")
@@ -73,6 +80,7 @@ def command(
     target: str | None,
     model: str | None = None,
     person: str | None = None,
+    include: tuple[str, ...] = (),
     **options: Any,
 ) -> None:
     """Create a federation folder.
@@ -81,13 +89,13 @@ def command(
     b.csv`. The tables are read on this machine to propose a schema, and are not copied.
     """
     regression = _read_request(model, target, RegressionRequest(**options))
-    if (others or target or model or person or regression) and first is None:
+    if (others or target or model or person or regression or include) and first is None:
         raise click.UsageError("expected tables behind --from: fedbucket new NAME --from a.csv b.csv")
     if sum(each is not None for each in (first, cards, template)) > 1:
         raise click.UsageError("expected one of --from, --template and --deployed")
     with plain_errors(), show_reading(sys.stderr):
         if first is not None:
-            files, proposal = federation_from(path, [first, *others], target, model, person, regression)
+            files, proposal = federation_from(path, [first, *others], target, model, person, regression, include)
             is_private = regression is None or regression.private
             click.echo(
                 visible("\n".join([*map(str, files), "", *_told(path / "federation.toml", proposal, is_private)]))
@@ -130,6 +138,8 @@ def _told(settings: Path, proposal: Proposal, is_private: bool = True) -> Iterat
     else:
         yield f"learns {table.target!r} ({table.task}) from {len(table.features)} columns, with the {table.model} model"
     yield from _persons_in_words(proposal) if is_private else [EXACT_SUMS]
+    if table.include:
+        yield f"uses and declares only the rows that meet: {describe_criteria(table.include)}"
     for name, levels in proposal.rare_levels.items():
         yield f"leaves out {count(levels, 'value')} of {name!r} that fewer than {FEWEST_PERSONS} persons have"
     if proposal.rare:

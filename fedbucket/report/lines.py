@@ -8,6 +8,7 @@ from typing import Any
 from fedbucket.exchange.promise import epsilon_if_masks_fail
 from fedbucket.exchange.records import Metrics, Summary
 from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.exchange.statement import privacy_statement
 
 Span = tuple[str, str | None, float, float]  # step, client, start and end in seconds since the run began
@@ -48,9 +49,11 @@ def privacy_of(settings: FederationSettings) -> dict[str, Any]:
     """Return what summary.json says of the privacy that is promised; with masks `epsilon` is the one that they give."""
     secure = settings.secure_aggregation
     statement = privacy_statement(settings)
+    criteria = describe_criteria(settings.table.include) if settings.table else ""
     return settings.privacy.model_dump(mode="json") | {
         "statement": str(statement),
         "outside": dict(statement.outside),
+        **({"inclusion_criteria": criteria} if criteria else {}),
         "epsilon_if_masks_fail": epsilon_if_masks_fail(settings),
         "secure_aggregation": secure.model_dump(mode="json") if secure else None,
         "sample": settings.round.sample,

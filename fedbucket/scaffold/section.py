@@ -31,6 +31,8 @@ def section(table: Table, ignored: Mapping[str, str] | None = None) -> str:
         f"ignore = {_list(table.ignore)}",
         *([f"{_LEARNED}learned = {_list(table.learned)}"] if table.learned else []),
         *(_regression(table) if table.is_regression else []),
+        *(["", "[table.include]"] if table.include else []),
+        *(f"{_key(name)} = {_inline(each.model_dump(mode='json'))}" for name, each in table.include.items()),
         "",
         "[table.columns]",
         *(f"{_key(name)} = {_inline(column.model_dump(mode='json'))}" for name, column in table.columns.items()),

@@ -19,6 +19,7 @@ from fedbucket.scaffold.section import section
 from fedbucket.tables.checking import Checked, check
 from fedbucket.tables.declaring import format_declaration, toml_value
 from fedbucket.tables.fitness import list_losses
+from fedbucket.tables.inclusion import with_criteria
 from fedbucket.tables.proposal import Proposal, propose
 from fedbucket.tables.sites import Sites
 from fedbucket.tables.sources import Source
@@ -34,6 +35,7 @@ def federation_from(
     model: str | None = None,
     person: str | None = None,
     regression: RegressionRequest | None = None,
+    include: Sequence[str] = (),
 ) -> tuple[list[Path], Proposal]:
     """Write a federation folder at `path`, named for its last part, and return its files and what was proposed.
 
@@ -44,6 +46,7 @@ def federation_from(
         model: the value of `table.model`. None takes "additive", or a linear model for a table that is too wide for it.
         person: the column that identifies a person; None looks for one, and "" takes none.
         regression: asks for a generalised linear model or a survival model.
+        include: inclusion criteria, such as `age >= 18`.
 
     Raises:
         SettingsError: the folder exists, or a name cannot be a federation's or a client's.
@@ -59,6 +62,7 @@ def federation_from(
             proposal = _propose_model(sites, target, model, person)
         else:
             proposal = propose_regression(sites, target, person, regression)
+        proposal = replace(proposal, table=with_criteria(proposal.table, include))
         sources = dict(zip(clients, sites.sources, strict=True))
         checked = {client: check(source, proposal.table) for client, source in sources.items()}
     is_exact = regression is not None and not regression.private
@@ -141,6 +145,7 @@ def _make_id(name: str) -> str:
 def declared_examples(file: Path | str, checked: Checked, table: Table, unit: str) -> int:
     """Return how many rows or persons to declare: those to train on, rounded up to tens and to two digits."""
     if not (rows := checked.trained_persons if unit == "person" else checked.trained):
-        raise TaskError(f"{file}: expected rows with a value in {table.target!r}, got none to train on")
+        included = " that meet --include" if table.include else ""
+        raise TaskError(f"{file}: expected rows with a value in {table.target!r}{included}, got none to train on")
     step = int("1" + "0" * max(1, len(str(rows)) - 2))
     return -(-rows // step) * step

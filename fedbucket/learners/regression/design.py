@@ -82,7 +82,8 @@ class Design:
         assert isinstance(column, Category), "only a category has levels"
         if column.reference is not None:
             return column.levels.index(column.reference)
-        return next((index for index, level in enumerate(column.levels) if level), 0)
+        included = self.table.included_levels(name)
+        return next((index for index in included if column.levels[index]), included[0])
 
     def values_of(self, name: str, parsed: Parsed) -> Floats:
         """Return a number or date column within its agreed range, with the agreed substitute for missing values."""
@@ -141,7 +142,7 @@ class Design:
         column = self.inputs[name]
         if not isinstance(column, Category):
             return [Factor(name, _VALUE)]
-        return [Factor(name, level) for level in range(len(column.levels)) if level != self.reference_of(name)]
+        return [Factor(name, level) for level in self.table.included_levels(name) if level != self.reference_of(name)]
 
     def _name_factor(self, factor: Factor) -> str:
         column = self.inputs[factor.column]
