@@ -9,7 +9,7 @@
     ├── ConsentRefused          a federation that is outside what the client agreed to
     ├── TaskError               the organisation's own model or data code failed
     │   ├── LimitExceeded       a table is beyond a size limit
-    │   ├── TooFewRows          a table has too few rows for what was asked
+    │   ├── TooFewRows          a client has too few training rows to validate on a part of them
     │   └── UnsupportedModel    a model for which the agreed privacy cannot be kept
     ├── TrainingPaused          training was saved before its time ran out; the next invocation goes on with it
     ├── RoundClosed             a round closed while a client trained for it; nothing is charged, nothing kept
