@@ -42,7 +42,7 @@ def test_a_bucket_that_does_not_answer_for_a_moment_ends_nothing(
 ) -> None:
     own, looks = Own(tmp_path, PLAIN), list[str]()
 
-    def sweep(_: Parent, firing: str) -> None:
+    def sweep(_: Parent, firing: str, only: object = None) -> None:
         looks.append(firing)
         if len(looks) == 1:
             raise StoreUnavailable("no answer")

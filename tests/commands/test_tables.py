@@ -145,7 +145,7 @@ def test_the_released_sequence_of_commands_works_on_the_additive_model(said: Sai
     summary = json.loads(said("run", path, "--rounds", 3, "--set", "train.learning_rate=2", "--json"))
     assert (summary["rounds"], summary["settings"]["rounds"]) == (9, 3)
     assert "does not use train.learning_rate" in caplog.text
-    assert set(summary["by_client"]["north"]["metrics"]) == {"constant", "alone", "federated", "pooled"}
+    assert set(summary["by_client"]["north"]["metrics"]) == {"constant", "alone", "federated", "pooled", "personalized"}
     assert "21 rounds" in said("start", path, "--parent", Path("bucket").resolve().as_uri(), "--task", "table")
 
 
