@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from fedbucket.commands import main
 from fedbucket.exchange.settings import read_federation
 from fedbucket.local.simulator import Simulator
+from tests.support.parties import Parties
 from tests.support.tables import PATIENTS, patients, table_of, write_csv
 
 pytestmark = pytest.mark.lengthy
@@ -52,3 +53,27 @@ def test_the_baseline_table_of_a_regression_counts_all_included_rows_by_group(in
         sizes = {row["group"]: row for row in csv.DictReader(file) if not row["column"]}
     assert list(sizes) == ["all", "ward: b", "ward: c"]
     assert float(sizes["all"]["value"]) == pytest.approx(INCLUDED, abs=6 * float(sizes["all"]["noise"]))
+
+
+def test_a_derived_study_changes_the_criteria_and_releases_an_exact_baseline_table(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
+    caplog.set_level("WARNING", "fedbucket")
+    parties, clients = Parties(tmp_path), ("basel", "genoa")
+    parties.invite()
+    parties.admit(*clients)
+    parties.parent("start federation.toml --purpose Audit --set table.include.days.at_least=3")
+    changes = """--set table.include.days.at_least=10 --set 'privacy={mechanism="none"}' --allow-weaker"""
+    proposed = parties.parent(f"start --from readmission --name next --statistics --by readmitted {changes}")
+    assert "can disclose individuals" in proposed
+    for client in clients:
+        review = parties.run(client, f"approve client.toml next --yes --fingerprint {parties.members.fingerprint}")
+        assert "of 150 rows meet the inclusion criteria: days ≥ 10" in review
+        assert "can disclose individuals" in review
+    parties.run("parent", f"parent run {parties.url} --once")
+    for client in clients:
+        parties.run(client, "client run client.toml --once")
+    parties.run("parent", f"parent run {parties.url} --once")
+    baseline = json.loads(parties.parent("statistics --study cardio.next --json"))["baseline"]
+    _, not_readmitted, readmitted = next(line["cells"] for line in baseline["lines"] if line["statistic"] == "mean")
+    assert 10 <= not_readmitted["value"] <= 12 < readmitted["value"]
+    assert (tmp_path / "parent/runs/cardio.next/baseline.csv").exists()
