@@ -99,7 +99,7 @@ def test_another_unit_gets_one_separate_ledger_whose_grant_is_reused(grove):
 
 
 def test_a_custom_task_must_be_in_the_deployed_function(grove):
-    code = b"raise SystemExit('never run')\n"
+    code = b"import only_in_the_function\n"  # so the preflight cannot run here
     grove.start(terms={"task_sha256": sha256(code)}, table=None, model=b"weights")
     (grove.root / "birch/task.py").write_bytes(code)  # the function has not recorded it yet
     assert sha256(code) in grove.approve("birch").stderr
