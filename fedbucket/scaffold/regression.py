@@ -1,8 +1,10 @@
 """The `[table]` that `fedbucket new --from` proposes for a generalised linear model or a survival model."""
 
+import shlex
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -18,6 +20,7 @@ from fedbucket.tables.sites import Sites
 
 _CENSORED = {"0", "no", "n", "false", "alive", "censored", "living"}
 _EVENTS = {"1", "yes", "y", "true", "dead", "death", "died", "deceased", "event"}
+_CODES = 12  # most distinct numbers that may be the codes of a category
 _INTERVALS, _FOLLOWED = 5, 0.95  # the grid has about so many intervals, up to this quantile of the times
 
 
@@ -71,6 +74,9 @@ def propose_regression(sites: Sites, target: str | None, person: str | None, req
     for name, column in columns.items():  # a flag with a rare value is proposed as a number, and its scale is known
         if column["kind"] == "numeric" and name not in outcomes and _is_flag(sites, name):
             column |= {"centre": 0, "scale": 1}
+    for name in {request.group, *(_split_option(each, sites)[0] for each in request.references)}:
+        if name in columns and columns[name]["kind"] != "category":
+            columns[name] = {"kind": "category", "levels": _list_codes(sites, name)}
     if request.inputs:
         _refuse_unknown("--input", request.inputs, columns, ignored)
         unused = columns.keys() - outcomes - {*request.inputs, request.group}
@@ -95,7 +101,7 @@ def propose_regression(sites: Sites, target: str | None, person: str | None, req
     rare = proposal.rare if table.family == "binomial" else ()
     rare_levels = {name: count for name, count in proposal.rare_levels.items() if name in table.columns}
     doubtful = {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns}
-    doubtful = _doubt_incomplete(sites, table) | doubtful
+    doubtful = _doubt_codes(sites, table) | _doubt_incomplete(sites, table) | doubtful
     return replace(proposal, table=table, ignored=ignored, rare=rare, rare_levels=rare_levels, doubtful=doubtful)
 
 
@@ -105,6 +111,28 @@ def describe_privacy(request: RegressionRequest, unit: str) -> dict[str, str]:
         return {"rounds": "10", "privacy": '[privacy]\nmechanism = "none"      # exact sums can disclose individuals\n'}
     lines = ["[privacy]", 'mechanism = "ornstein-uhlenbeck"', f'unit = "{unit}"', "epsilon = 4.0", "delta = 1e-5"]
     return {"rounds": "12", "privacy": "\n".join([*lines, "clip_norm = 1.0", ""])}
+
+
+def _list_codes(sites: Sites, name: str) -> list[str]:
+    """Return the values of a numeric column that an option treats as a category, in increasing order."""
+    codes = {word(text) for cells in _count_cells(sites, name) for text in cells}
+    if len(codes) > _CODES:
+        raise TaskError(
+            f"--reference and --group: expected a category, but {name!r} has {len(codes)} different values: add a "
+            "column with its classes"
+        )
+    return sorted(codes, key=lambda code: (np.nan_to_num(number(code), nan=np.inf), code))
+
+
+def _doubt_codes(sites: Sites, table: Table) -> dict[str, str]:
+    """Return a remark on each numeric input whose few whole numbers may be codes."""
+    remarks = {}
+    for name in Design(table).numbers.keys() & Design(table).inputs.keys():
+        values = {number(text) for cells in sites.values(name) for text in islice(cells, 10 * _CODES)}
+        if 2 < len(codes := {each for each in values if np.isfinite(each)}) <= _CODES and not any(c % 1 for c in codes):
+            option = shlex.quote(f"{name}={min(codes):.0f}")
+            remarks[name] = f"has {len(codes)} values and gets one slope: if they are codes, pass --reference {option}"
+    return dict(sorted(remarks.items()))
 
 
 def _doubt_incomplete(sites: Sites, table: Table) -> dict[str, str]:
