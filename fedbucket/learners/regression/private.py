@@ -230,6 +230,9 @@ class PrivateLearner(SumLearner):
         if status[0] == Status.CONVERGED and (last > allowed).any():
             status = np.array([float(Status.UNSETTLED)])
         blur = np.sqrt(variance / self._terms) / aims * np.linalg.norm(inverse[: self._terms, : self._terms])
+        if self._table.family == "poisson":  # from the total count too, which lucky noise cannot flatter as much
+            signal = max(state["model.counts"][1] / self._sums.response_range[1], 1e-9)
+            blur = max(blur, np.sqrt(variance) / aims * self._terms / signal)
         if status[0] == Status.CONVERGED and blur > _LARGEST_BLUR.get(self._table.family, np.inf):
             status = np.array([float(Status.TOO_NOISY)])
         return {"model.covariance": covariance, "model.status": status}
