@@ -1,0 +1,155 @@
+"""Regression and survival studies from site files to published results, through the commands."""
+
+import csv
+import json
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import statsmodels.api as sm
+import statsmodels.formula.api as smf
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+from fedbucket.local.simulator import Simulator
+from tests.support.regression import TERMS, assert_equals_reference, pool, simulate_sites, write_sites
+
+GLM = ["--model", "glm", "--target", "y", "--reference", "stage=1"]
+SURVIVAL = ["--time", "years", "--event", "y"]
+RUN = ["run", "study/federation.toml"]
+
+
+@pytest.fixture
+def cli(tmp_path, monkeypatch):
+    """Run a command in an empty folder, and return its output."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
+    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+
+    def run(*arguments, status=0):
+        done = CliRunner().invoke(main, [str(argument) for argument in arguments])
+        assert done.exit_code == status, f"{done.output}\n{done.exception!r}"
+        return done.stdout if status == 0 else done.output
+
+    return run
+
+
+def new(cli, frame, *options, status=0):
+    return cli("new", "study", *options, "--from", *write_sites(Path(), frame), status=status)
+
+
+def mask(cli):
+    settings = Path("study/federation.toml").read_text() + "\n[secure_aggregation]\n"
+    for client in Path("study/clients").glob("*.toml"):
+        line = f'id = "{client.stem}"\n'
+        settings = settings.replace(line, line + cli("keygen", client.with_suffix(".key")))
+        client.write_text(f'{client.read_text()}key = "{client.stem}.key"\n')
+    Path("study/federation.toml").write_text(settings)
+
+
+def test_masked_exact_sums_equal_statsmodels_with_columns_near_1e9_and_1e_minus_6(cli):
+    frame = pool(simulate_sites("binomial"))
+    frame = frame.assign(age=1e9 + 1e7 * frame["age"], creatinine=1e-6 * frame["creatinine"])
+    assert "can disclose individuals" in new(cli, frame, *GLM, "--no-privacy", "--reference", "stage=2")
+    mask(cli)
+    results = json.loads(cli(*RUN, "--json"))["regression"]
+    assert list(Path("runs/study").rglob("*unmask*")), "the run was masked"
+
+    rescaled = frame.assign(age=frame["age"] / 1e9, creatinine=frame["creatinine"] * 1e6)
+    rescaled["stage"] = pd.Categorical(frame["stage"], ["2", "1", "3"])
+    for each in results["coefficients"]:
+        factor = {"age": 1e9, "creatinine": 1e-6}.get(each["term"], 1)
+        each.update(estimate=each["estimate"] * factor, standard_error=each["standard_error"] * factor)
+    reference = smf.glm(f"y ~ {TERMS}", rescaled, family=sm.families.Binomial()).fit(tol=1e-13)
+    assert_equals_reference(results["coefficients"], reference)
+    cli("verify", "runs/study")
+
+
+def test_terminal_page_and_export_give_the_same_odds_ratio(cli):
+    frame = pool(simulate_sites("binomial"))
+    new(cli, frame, *GLM, "--no-privacy")
+    printed = cli(*RUN)
+    cli("export", "study", "--to", "csv", "--out", "out")
+    with Path("out/coefficients.csv").open(encoding="utf-8-sig") as file:
+        exported = {row["term"]: row for row in csv.DictReader(file)}
+    reference = smf.logit(f"y ~ {TERMS}", frame).fit(disp=False)
+    ratio, interval = np.exp(reference.params["C(stage)[T.3]"]), np.exp(reference.conf_int().loc["C(stage)[T.3]"])
+    found = [float(exported["stage: 3"][field]) for field in ("ratio", "ratio_low", "ratio_high")]
+    assert found == pytest.approx([ratio, *interval])
+    for text in (printed, Path("runs/study/report.html").read_text(encoding="utf-8")):
+        assert f"{ratio:.4g}" in text
+        assert "Missing values" in text
+        assert "can disclose individuals" in text
+
+    cli("predict", "study", "site0.csv", "--out", "risks.csv")
+    np.testing.assert_allclose(pd.read_csv("risks.csv")["probability_1"], reference.predict()[:300], atol=1e-5)
+
+
+def test_new_points_out_numbers_that_may_be_codes(cli):
+    assert "if they are codes, pass --reference stage=1" in new(cli, pool(simulate_sites("survival")), *SURVIVAL)
+
+
+def test_separation_fails_the_run_and_its_model_does_not_predict(cli):
+    frame = pool(simulate_sites("binomial"))
+    new(cli, frame.assign(y=np.where(frame["stage"] == "3", 0, frame["y"])), *GLM, "--no-privacy")
+    printed = cli(*RUN, status=1)
+    assert "Separation: the coefficients of stage: 3" in printed
+    assert "odds ratio" not in printed.lower()
+    assert "has no estimates" in cli("predict", "study", "site0.csv", status=1)
+
+
+def test_a_cox_model_predicts_risks_from_the_sites_own_baseline(cli):
+    frame = pool(simulate_sites("survival", (600, 600)))
+    frame["years"] *= np.where(frame["site"] == 1, 3, 1)
+    new(cli, frame, *SURVIVAL, "--no-privacy")
+    cli(*RUN)
+    assert "--client" in cli("predict", "study", "site0.csv", "--horizon", 3, status=1)
+    for site, rows in frame.groupby("site"):
+        client = ["--client", f"study/clients/site{site}.toml", "--out", out := f"risks{site}.csv"]
+        cli("predict", "study", f"site{site}.csv", "--horizon", 3, *client)
+        observed = sm.SurvfuncRight(rows["years"], rows["y"])
+        expected = 1 - observed.surv_prob[np.searchsorted(observed.surv_times, 3) - 1]
+        assert pd.read_csv(out)["risk"].mean() == pytest.approx(expected, abs=0.02)
+
+
+def test_a_private_survival_study_gives_hazard_ratios_curves_and_risks(cli):
+    new(cli, pool(simulate_sites("survival", (3000, 3000))), *SURVIVAL, "--group", "stage")
+    results = json.loads(cli(*RUN, "--json"))["regression"]
+    stage = next(each for each in results["coefficients"] if each["term"] == "stage: 3")
+    assert stage["ratio_low"] < stage["ratio"] == pytest.approx(np.exp(0.9), rel=0.3)
+    assert {point["group"] for point in results["curves"]} == {"1", "2", "3"}
+    assert "include the privacy noise" in " ".join(results["notes"])
+    cli("predict", "study", "site0.csv", "--horizon", 3, "--out", "risks.csv")
+    assert 0.2 < pd.read_csv("risks.csv")["risk"].mean() < 0.35
+    assert "horizon" in cli("predict", "study", "site0.csv", "--horizon", 99, status=1)
+
+
+@pytest.mark.parametrize(
+    ("column", "value", "in_new", "in_check"),
+    [("years", -1.5, "from 0 on in 'years', got '-1.5'", "negative"), ("y", 9, "'0', '1', '9'", "unknown event codes")],
+)
+def test_negative_times_and_unknown_event_codes_are_refused(cli, column, value, in_new, in_check):
+    frame = pool(simulate_sites("survival"))
+    spoiled = frame.copy()
+    spoiled.loc[7, column] = value
+    assert in_new in new(cli, spoiled, *SURVIVAL, status=1)
+    new(cli, frame, *SURVIVAL)
+    write_sites(Path(), spoiled)
+    assert in_check in cli(*RUN, status=1)
+
+
+@pytest.mark.parametrize(
+    ("options", "status", "expected"),
+    [
+        (["--time", "years"], 2, "both --time and --event"),
+        (["--ridge", 1], 2, "need --model glm"),
+        (["--time", "yrs", "--event", "y"], 1, "expected a column of every table, got 'yrs'"),
+        (["--model", "glm", "--target", "age"], 1, "--bounds LOW HIGH"),
+        ([*GLM, "--reference", "stage=7"], 1, "expected one of its levels, got '7'"),
+        ([*SURVIVAL, "--group", "age"], 1, "expected a category, but 'age' has"),
+    ],
+)
+def test_new_names_the_option_to_correct_and_writes_nothing(cli, options, status, expected):
+    assert expected in new(cli, pool(simulate_sites("survival")), *options, status=status)
+    assert not Path("study/federation.toml").exists()
