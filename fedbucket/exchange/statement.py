@@ -80,8 +80,7 @@ def _outside_table(table: Table, unit: str) -> Iterator[tuple[str, str]]:
         )
     yield "The schema", "column names, kinds, categories, classes and declared counts are public by agreement"
     if table.include:
-        limit = "ε covers who meets them" if table.uses_sums else "a client stops if none of its rows meets them"
-        yield f"The inclusion criteria ({describe_criteria(table.include)})", f"they are public, and {limit}"
+        yield f"The inclusion criteria ({describe_criteria(table.include)})", "they are public; ε covers who meets them"
     if table.survival is not None:
         yield "The time grid", "it is public by agreement, and `fedbucket new` proposes it from the follow-up times"
     yield "Each site's file format", "its dialect is detected from the data, locally"

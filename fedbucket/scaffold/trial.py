@@ -62,6 +62,8 @@ def federation_from(
             proposal = _propose_model(sites, target, model, person)
         else:
             proposal = propose_regression(sites, target, person, regression)
+        if include and not proposal.table.uses_sums:
+            raise SettingsError("--include", ["expected the additive model, a GLM or a survival model"])
         proposal = replace(proposal, table=with_criteria(proposal.table, include))
         sources = dict(zip(clients, sites.sources, strict=True))
         checked = {client: check(source, proposal.table) for client, source in sources.items()}

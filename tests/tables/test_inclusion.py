@@ -150,3 +150,11 @@ def test_the_minimum_never_makes_a_client_refuse_under_differential_privacy(tmp_
     send, found, _ = site(tmp_path, 1000, PRIVACY)
     assert found["fits"]
     assert send(0).any()
+
+
+def test_a_private_pytorch_model_takes_no_criteria_because_an_empty_client_would_stop():
+    columns, train = {"age": {"kind": "numeric", "range": [0, 100]}}, {"learning_rate": 0.1, "batch_size": 32}
+    table = schema(columns, model="logistic", include={"age": {"at_least": 99}})
+    with pytest.raises(SettingsError, match="its silence would reveal"):
+        table_settings(table=table, train=train)
+    assert table_settings(table=table, train=train, privacy={"mechanism": "none"}).table.include

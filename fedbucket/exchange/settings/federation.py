@@ -132,6 +132,11 @@ class FederationSettings(Message):
             yield from _unfit_sums(self)
             yield from _unfit_masks(self)
             return
+        if self.guarantee and self.table is not None and self.table.include:
+            yield (
+                f'table.include: a client without included rows cannot train table.model = "{self.table.model}", and '
+                'its silence would reveal that. Use "additive" or "glm", or filter the files'
+            )
         if self.guarantee and (message := self.guarantee.unfit_training(self.train)):
             yield message
         if message := _unfit_metrics(self):
