@@ -10,9 +10,9 @@ import click
 
 from fedbucket.commands.terminal import TABLE, plain_errors
 from fedbucket.exchange.settings.cohort import describe_criteria
+from fedbucket.exchange.statement import EXACT_SUMS
 from fedbucket.exchange.visible import visible
 from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.estimates import EXACT_SUMS
 from fedbucket.scaffold import new_federation
 from fedbucket.scaffold.deployed import deployed_federation
 from fedbucket.scaffold.regression import RegressionRequest

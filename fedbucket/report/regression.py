@@ -1,10 +1,10 @@
 """A regression's results for people: the coefficient table as lines and rows, a forest plot, and survival curves."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
-from fedbucket.learners.regression.estimates import Coefficient, CurvePoint, Estimates
+from fedbucket.learners.regression.estimates import Coefficient, Estimates
 from fedbucket.wording import DASH
 
 _DIGITS = 4
@@ -30,12 +30,18 @@ def list_cells(results: Estimates) -> list[list[str]]:
     return [head, *(_format_row(each, with_intervals, results.ratio is not None) for each in results.coefficients)]
 
 
-def list_curve_cells(points: Sequence[CurvePoint]) -> list[list[str]]:
+def name_group(results: Estimates, level: str) -> str:
+    """Return the label of a survival curve."""
+    return f"{results.grouped_by}: {level}" if results.grouped_by else "all rows"
+
+
+def list_curve_cells(results: Estimates) -> list[list[str]]:
     """Return survival as a table: one row per time, one column per group."""
+    points = results.curves
     cells = {(each.group, each.time): f"{each.survival:.3f} ({each.low:.3f} to {each.high:.3f})" for each in points}
     groups, times = dict.fromkeys(each.group for each in points), sorted({each.time for each in points})
     rows = [[f"{time:g}", *(cells.get((group, time), DASH) for group in groups)] for time in times]
-    return [["survival at", *(group or "all rows" for group in groups)], *rows]
+    return [["survival at", *(name_group(results, group) for group in groups)], *rows]
 
 
 def describe_estimates(results: Estimates) -> list[str]:
@@ -44,7 +50,7 @@ def describe_estimates(results: Estimates) -> list[str]:
     lines += _align(list_cells(results)) if results.coefficients else []
     if results.withheld:
         lines.append(f"No standard errors or intervals: {results.withheld}.")
-    lines += _align(list_curve_cells(results.curves)) if results.curves else []
+    lines += _align(list_curve_cells(results)) if results.curves else []
     return [*lines, *(results.notes if lines else ())]
 
 

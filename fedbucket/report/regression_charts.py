@@ -8,7 +8,7 @@ from typing import Any
 
 from fedbucket.learners.regression.estimates import CurvePoint, Estimates
 from fedbucket.report.effect_charts import COLOURS
-from fedbucket.report.regression import describe_rows, estimates_in, list_cells, list_curve_cells
+from fedbucket.report.regression import describe_rows, estimates_in, list_cells, list_curve_cells, name_group
 from fedbucket.report.svg import Chart, Scale, across_axis, canvas, gutter, level_axis, tag, text, ticks
 
 _ROW, _HEIGHT, _LONGEST_NAME = 24, 260, 22
@@ -38,9 +38,9 @@ def regression_section(summary: Mapping[str, Any]) -> RegressionSection | None:
         reading=describe_rows(results),
         cells=list_cells(results),
         forest=forest_plot(results) if results.coefficients and not results.withheld else None,
-        curve_cells=list_curve_cells(results.curves),
+        curve_cells=list_curve_cells(results),
         curves=survival_chart(results.curves) if results.curves else None,
-        legend=[(group, index % COLOURS) for index, group in enumerate(groups) if group],
+        legend=[(name_group(results, group), index % COLOURS) for index, group in enumerate(groups) if group],
     )
 
 

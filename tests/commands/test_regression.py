@@ -119,6 +119,7 @@ def test_a_private_survival_study_gives_hazard_ratios_curves_and_risks(cli):
     stage = next(each for each in results["coefficients"] if each["term"] == "stage: 3")
     assert stage["ratio_low"] < stage["ratio"] == pytest.approx(np.exp(0.9), rel=0.3)
     assert {point["group"] for point in results["curves"]} == {"1", "2", "3"}
+    assert "stage: 1" in Path("runs/study/report.html").read_text(encoding="utf-8").partition("Survival<")[2]
     assert "include the privacy noise" in " ".join(results["notes"])
     cli("predict", "study", "site0.csv", "--horizon", 3, "--out", "risks.csv")
     assert 0.2 < pd.read_csv("risks.csv")["risk"].mean() < 0.35
@@ -143,6 +144,7 @@ def test_negative_times_and_unknown_event_codes_are_refused(cli, column, value, 
     ("options", "status", "expected"),
     [
         (["--time", "years"], 2, "both --time and --event"),
+        (["--model", "logistic", "--target", "y", "--include", "age >= 18"], 1, "expected the additive model"),
         (["--ridge", 1], 2, "need --model glm"),
         (["--time", "yrs", "--event", "y"], 1, "expected a column of every table, got 'yrs'"),
         (["--model", "glm", "--target", "age"], 1, "--bounds LOW HIGH"),

@@ -8,6 +8,7 @@ import numpy as np
 
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.settings import Category
+from fedbucket.exchange.statement import EXACT_SUMS
 from fedbucket.learners.regression.life_table import Z95, LifeTable
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.status import USABLE, Status
@@ -16,9 +17,6 @@ Ratio = Literal["odds ratio", "rate ratio", "hazard ratio"]
 _RATIOS: dict[str | None, Ratio] = {"binomial": "odds ratio", "poisson": "rate ratio", None: "hazard ratio"}
 _NAMED = 8  # terms or columns in a sentence
 
-EXACT_SUMS = (
-    "Differential privacy is off: exact sums can disclose individuals, above all at a small site or in a rare category."
-)
 _WITHHELD = {
     Status.TOO_NOISY: (
         "the noise is too large for these rows and terms, or a term is rare, collinear or separates the outcome. The "
@@ -70,6 +68,7 @@ class Estimates(Document):
     problem: str | None
     withheld: str | None
     coefficients: tuple[Coefficient, ...]
+    grouped_by: str | None
     curves: tuple[CurvePoint, ...]
     notes: tuple[str, ...]
 
@@ -87,6 +86,7 @@ def estimate(model: RegressionModel) -> Estimates:
         problem=problem,
         withheld=None if problem else _WITHHELD.get(model.status),
         coefficients=() if problem else tuple(_list_coefficients(model)),
+        grouped_by=table.survival.group if table.survival else None,
         curves=tuple(
             CurvePoint(group=group, **point._asdict()) for group, points in curves.items() for point in points
         ),

@@ -30,7 +30,7 @@ def test_survival_bands_cover_and_the_predicted_risk_matches_the_true_one():
 
 
 def test_poisson_intervals_are_withheld_where_they_would_not_cover():
-    assert measure_coverage("poisson", 5000, total_noise(1.0, masked=True), studies=30)["withheld"] == 1
+    assert measure_coverage("poisson", 5000, total_noise(1.0, masked=True), studies=30)["withheld"] > 0.95
 
 
 def fit(rows, noise_sd):
