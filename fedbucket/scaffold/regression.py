@@ -74,7 +74,7 @@ def propose_regression(sites: Sites, target: str | None, person: str | None, req
     for name, column in columns.items():  # a flag with a rare value is proposed as a number, and its scale is known
         if column["kind"] == "numeric" and name not in outcomes and _is_flag(sites, name):
             column |= {"centre": 0, "scale": 1}
-    for name in {request.group, *(_split_option(each, sites)[0] for each in request.references)}:
+    for name in {request.group or "", *(_split_option(each, sites)[0] for each in request.references)}:
         if name in columns and columns[name]["kind"] != "category":
             columns[name] = {"kind": "category", "levels": _list_codes(sites, name)}
     if request.inputs:
