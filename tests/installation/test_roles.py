@@ -70,7 +70,8 @@ def test_the_wheel_holds_fedbucket_alone(wheel: Path) -> None:
         names = content.namelist()
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {"fedbucket"}
     assert {"fedbucket/exchange/keys.py", "fedbucket/report/templates/report.html"} <= set(names)
-    assert [name for name in names if "emulat" in name or "test" in name.lower()] == ["fedbucket/commands/emulators.py"]
+    suspect = {name for name in names if "emulat" in name or "test" in name.lower()}
+    assert suspect == {"fedbucket/commands/emulators.py", "fedbucket/local/common_test_set.py"}
 
 
 def test_without_an_extra_a_parent_has_all_that_folders_need(install: Install) -> None:
