@@ -278,8 +278,8 @@ def _unfit_person(settings: "FederationSettings") -> str | None:
         return None
     if not settings.uses_sums:
         return (
-            'privacy.unit: "person" needs table.model = "additive". A PyTorch task cannot bound all rows of a person '
-            'yet: give it one example per person and use "example", or use "client"'
+            'privacy.unit: "person" needs table.model = "additive", "glm" or "survival". A PyTorch task cannot bound '
+            'all rows of a person yet: give it one example per person and use "example", or use "client"'
         )
     if settings.table is not None and settings.table.person is None:
         return 'table.person: is missing: privacy.unit = "person" needs the column that identifies a person'
