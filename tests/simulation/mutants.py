@@ -377,7 +377,7 @@ MUTANTS = (
     ),
     _mutant(
         "sweep of the parent absent",
-        (f"{_PARENT}:sweep", "federations = list(parent.store.folders())", "federations: list[str] = []"),
+        (f"{_PARENT}:sweep", "list(parent.store.folders() if only is None else only)", "[]"),
     ),
     _mutant(
         "sweep of the client absent",
