@@ -63,7 +63,9 @@ def propose_regression(sites: Sites, target: str | None, person: str | None, req
     if request.time and target:
         _refuse_invalid(sites, request.time, "times that are numbers from 0 on")
         levels = _event_levels(sites, target)
-    proposal = propose(sites, target, "additive", person)
+    references = dict(_split_option(each, sites) for each in request.references)
+    groups = [request.group] if request.group else []
+    proposal = propose(sites, target, "additive", person, categories=[*references, *groups])
     content, ignored = proposal.table.model_dump(mode="json"), dict(proposal.ignored)
     columns = {
         name: {**column, **({"missing": None} if "missing" in column else {})}
@@ -74,9 +76,7 @@ def propose_regression(sites: Sites, target: str | None, person: str | None, req
     for name, column in columns.items():  # a flag with a rare value is proposed as a number, and its scale is known
         if column["kind"] == "numeric" and name not in outcomes and _is_flag(sites, name):
             column |= {"centre": 0, "scale": 1}
-    for name in {request.group or "", *(_split_option(each, sites)[0] for each in request.references)}:
-        if name in columns and columns[name]["kind"] != "category":
-            columns[name] = {"kind": "category", "levels": _list_codes(sites, name)}
+    _refuse_unknown("--group", groups, columns, ignored)
     if request.inputs:
         _refuse_unknown("--input", request.inputs, columns, ignored)
         unused = columns.keys() - outcomes - {*request.inputs, request.group}
@@ -92,7 +92,7 @@ def propose_regression(sites: Sites, target: str | None, person: str | None, req
     else:
         family = _adapt_target(sites, content, request)
         content |= {"model": "glm", "glm": section | {"family": family, "exposure": request.exposure}}
-    for name, level in (_split_option(each, sites) for each in request.references):
+    for name, level in references.items():
         _refuse_unknown("--reference", [name], content["columns"], ignored)
         content["columns"][name] |= {"reference": word(level or "")}
     table = validate(Table, content, "the proposed [table]")
@@ -113,21 +113,10 @@ def describe_privacy(request: RegressionRequest, unit: str) -> dict[str, str]:
     return {"rounds": "12", "privacy": "\n".join([*lines, "clip_norm = 1.0", ""])}
 
 
-def _list_codes(sites: Sites, name: str) -> list[str]:
-    """Return the values of a numeric column that an option treats as a category, in increasing order."""
-    codes = {word(text) for cells in _count_cells(sites, name) for text in cells}
-    if len(codes) > _CODES:
-        raise TaskError(
-            f"--reference and --group: expected a category, but {name!r} has {len(codes)} different values: add a "
-            "column with its classes"
-        )
-    return sorted(codes, key=lambda code: (np.nan_to_num(number(code), nan=np.inf), code))
-
-
 def _doubt_codes(sites: Sites, table: Table) -> dict[str, str]:
     """Return a remark on each numeric input whose few whole numbers may be codes."""
-    remarks = {}
-    for name in Design(table).numbers.keys() & Design(table).inputs.keys():
+    remarks, design = {}, Design(table)
+    for name in design.numbers.keys() & design.inputs.keys():
         values = {number(text) for cells in sites.values(name) for text in islice(cells, 10 * _CODES)}
         if 2 < len(codes := {each for each in values if np.isfinite(each)}) <= _CODES and not any(c % 1 for c in codes):
             option = shlex.quote(f"{name}={min(codes):.0f}")

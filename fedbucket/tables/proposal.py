@@ -4,7 +4,7 @@ import math
 import re
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date
 from itertools import accumulate, islice, pairwise
@@ -113,7 +113,11 @@ class Proposal:
 
 
 def propose(
-    files: Sequence[Path] | Sites, target: str | None = None, model: str | None = None, person: str | None = None
+    files: Sequence[Path] | Sites,
+    target: str | None = None,
+    model: str | None = None,
+    person: str | None = None,
+    categories: Collection[str] = (),
 ) -> Proposal:
     """Return what the columns that all `files` have seem to mean.
 
@@ -121,6 +125,7 @@ def propose(
         target: the column to learn; None takes one that is called so, or else the last one.
         model: the value of `table.model`; None takes "logistic" or "linear", whichever fits the target.
         person: the column that identifies a person; None looks for one, and "" takes none.
+        categories: inputs whose values are codes, even if they look like numbers or dates.
 
     Raises:
         TaskError: a file is no table, or there is nothing to learn.
@@ -136,7 +141,10 @@ def propose(
     classes = seen.pop(target)
     answer = _target_column(files[0], target, classes)
     rows = sum(each.survey.rows for each in sites.detections)
-    found = {name: _column(name, each, len(files), rows * sites.is_sampled(name)) for name, each in seen.items()}
+    found = {
+        name: _column(name, each, len(files), rows * sites.is_sampled(name), name in categories)
+        for name, each in seen.items()
+    }
     ignored = {name: reason for name, reason in found.items() if isinstance(reason, str)}
     features = {name: column for name, column in found.items() if isinstance(column, dict)}
     features |= {name: each | _shared_format(sites, name) for name, each in features.items() if each["kind"] == "date"}
@@ -323,7 +331,7 @@ def _counts_rows(seen: Seen, files: int, sampled_from: int) -> bool:
     return span == len(set(values)) or span <= sampled_from
 
 
-def _column(name: str, seen: Seen, files: int, sampled_from: int = 0) -> dict[str, Any] | str:
+def _column(name: str, seen: Seen, files: int, sampled_from: int = 0, is_coded: bool = False) -> dict[str, Any] | str:
     """Return the column's settings, or why the model is not to see it."""
     different = len(seen.words)
     if different < 2:
@@ -337,9 +345,9 @@ def _column(name: str, seen: Seen, files: int, sampled_from: int = 0) -> dict[st
     missing = {"missing": "column"} if seen.absent else {}
     if _counts_rows(seen, files, sampled_from):
         return "is an identifier: it counts the rows"
-    if numbers := _numbers(seen):
+    if not is_coded and (numbers := _numbers(seen)):
         return {"kind": "numeric", "range": numbers} | missing
-    if dates := _dates(seen):
+    if not is_coded and (dates := _dates(seen)):
         return dates | missing
     if different == seen.present > _FEWEST:
         return "is an identifier, or free text: it has another value in each row"

@@ -12,6 +12,7 @@ import statsmodels.formula.api as smf
 from click.testing import CliRunner
 
 from fedbucket.commands import main
+from fedbucket.exchange.settings import read_federation
 from fedbucket.local.simulator import Simulator
 from tests.support.regression import TERMS, assert_equals_reference, pool, simulate_sites, write_sites
 
@@ -90,6 +91,14 @@ def test_new_points_out_numbers_that_may_be_codes(cli):
     assert "if they are codes, pass --reference stage=1" in new(cli, pool(simulate_sites("survival")), *SURVIVAL)
 
 
+@pytest.mark.parametrize("option", [["--reference", "stage=1"], ["--group", "stage"]])
+def test_a_numeric_code_that_few_patients_have_is_not_published(cli, option):
+    frame = pool(simulate_sites("survival"))
+    frame.loc[7, "stage"] = "7"
+    new(cli, frame, *SURVIVAL, *option)
+    assert read_federation(Path("study/federation.toml")).table.columns["stage"].levels == ("1", "2", "3")
+
+
 def test_separation_fails_the_run_and_its_model_does_not_predict(cli):
     frame = pool(simulate_sites("binomial"))
     new(cli, frame.assign(y=np.where(frame["stage"] == "3", 0, frame["y"])), *GLM, "--no-privacy")
@@ -149,7 +158,7 @@ def test_negative_times_and_unknown_event_codes_are_refused(cli, column, value, 
         (["--time", "yrs", "--event", "y"], 1, "expected a column of every table, got 'yrs'"),
         (["--model", "glm", "--target", "age"], 1, "--bounds LOW HIGH"),
         ([*GLM, "--reference", "stage=7"], 1, "expected one of its levels, got '7'"),
-        ([*SURVIVAL, "--group", "age"], 1, "expected a category, but 'age' has"),
+        ([*SURVIVAL, "--group", "age"], 1, "--group"),
     ],
 )
 def test_new_names_the_option_to_correct_and_writes_nothing(cli, options, status, expected):
