@@ -69,25 +69,9 @@ def federation_from(
         checked = {client: check(source, proposal.table) for client, source in sources.items()}
     is_exact = regression is not None and not regression.private
     unit = "person" if proposal.table.person and proposal.table.uses_sums and not is_exact else "example"
-    roster = [
-        f'[[client]]\nid = "{client}"\nexamples = {declared_examples(file, checked[client], proposal.table, unit)}\n'
-        for client, file in clients.items()
-    ]
+    examples = {name: declared_examples(file, checked[name], proposal.table, unit) for name, file in clients.items()}
     contents = {
-        "federation.toml": fill(
-            "table-regression.toml"
-            if regression
-            else "table-additive.toml"
-            if proposal.table.uses_sums
-            else "table.toml",
-            **(describe_privacy(regression, unit) if regression else {}),
-            name=path.name,
-            unit=unit,
-            quorum=str(len(clients) if regression else min(_QUORUM, len(clients))),
-            learning_rate=str(_RATES[proposal.table.task]),
-            table=section(proposal.table, proposal.ignored),
-            clients="\n".join(roster),
-        ),
+        "federation.toml": _format_federation(path.name, proposal, examples, unit, regression),
         "local.toml": fill("table-additive-local.toml" if proposal.table.uses_sums else "table-local.toml"),
     }
     for client, file in clients.items():
@@ -103,6 +87,23 @@ def federation_from(
         (path / name).parent.mkdir(parents=True, exist_ok=True)
         (path / name).write_text(content, encoding="utf-8")
     return [path / name for name in contents], proposal
+
+
+def _format_federation(
+    name: str, proposal: Proposal, examples: dict[str, int], unit: str, regression: RegressionRequest | None
+) -> str:
+    """Return the federation.toml for clients that declare so many examples."""
+    template = "table-additive.toml" if proposal.table.uses_sums else "table.toml"
+    return fill(
+        "table-regression.toml" if regression else template,
+        **(describe_privacy(regression, unit) if regression else {}),
+        name=name,
+        unit=unit,
+        quorum=str(len(examples) if regression else min(_QUORUM, len(examples))),
+        learning_rate=str(_RATES[proposal.table.task]),
+        table=section(proposal.table, proposal.ignored),
+        clients="\n".join(f'[[client]]\nid = "{client}"\nexamples = {count}\n' for client, count in examples.items()),
+    )
 
 
 def _propose_model(sites: Sites, target: str | None, model: str | None, person: str | None) -> Proposal:
