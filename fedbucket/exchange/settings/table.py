@@ -178,7 +178,7 @@ class Table(Document):
 
     @property
     def exact_extra_rounds(self) -> int:
-        """The same without privacy, where a regression takes means and variances in place of ranges."""
+        """The same without privacy, where a regression takes means and variances instead of ranges."""
         return 2 + (self.survival is not None) if self.is_regression else self.extra_rounds
 
     def included_levels(self, name: str) -> list[int]:
