@@ -1,8 +1,9 @@
 """Work for many clients: what fails for one is gathered, and holds up nobody else."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+
+from fedbucket.exchange.failures import gathered as gathered
 
 
 def for_each(work: Callable[[str], None], clients: Iterable[str], at_once: int) -> None:
@@ -13,14 +14,3 @@ def for_each(work: Callable[[str], None], clients: Iterable[str], at_once: int) 
     else:
         with ThreadPoolExecutor(at_once) as pool:
             list(pool.map(work, clients))
-
-
-@contextmanager
-def gathered(failures: list[Exception], note: str | None = None) -> Iterator[None]:
-    """Add an exception within this context to `failures`, and go on: one failure must not hold up the other clients."""
-    try:
-        yield
-    except Exception as error:  # noqa: BLE001 - nor must a mistake of ours
-        if note is not None:
-            error.add_note(note)
-        failures.append(error)

@@ -98,7 +98,7 @@ def decide_opening(
     A masked study needs its whole roster, because every client's key enters the masks. Any other study starts with a
     quorum, once everybody has answered or `study.wait` has passed.
     """
-    needed = len(settings.client) if settings.secure_aggregation else settings.round.quorum
+    needed = settings.needed_to_start
     if stopped:
         outcome = "stopped"
     elif len(decisions.ready) + len(decisions.silent) < needed:

@@ -7,8 +7,7 @@ Every step can be repeated, and can be interrupted anywhere.
 """
 
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 from fedbucket.client import rounds
 from fedbucket.client.rounds import Client
@@ -24,6 +23,7 @@ from fedbucket.exchange.consortium import Decision, Departure, Opening, list_stu
 from fedbucket.exchange.documents import find
 from fedbucket.exchange.endings import ending
 from fedbucket.exchange.errors import AlreadyExists, ConsentRefused
+from fedbucket.exchange.failures import gathered
 from fedbucket.exchange.records import Finished
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import Store, exists
@@ -45,22 +45,22 @@ def handle(member: Member, event: ObjectCreated) -> None:
 
 def sweep(member: Member) -> None:
     """Advance every stand-alone federation and every study; raises an ExceptionGroup if some failed."""
-    begun = member.client.pace.clock()
+    started = member.client.pace.clock()
     failures: list[Exception] = []
-    with _collected(failures):
+    with gathered(failures):
         clean_up(member)  # first: it needs no parent, and training may use up the time
     running: list[Client] = []
     for membership in member.client.settings.consortium:
-        with _collected(failures):
+        with gathered(failures):
             record_installed(member, membership.name)
             for federation in list_open_studies(member, membership.name):
-                with _collected(failures):
+                with gathered(failures):
                     if not close_if_finished(member, federation) and (client := prepare_study(member, federation)):
                         running.append(client)
     for client in (member.client, *running):
         for agreement in client.settings.agreement:
-            with _collected(failures):
-                rounds.sweep_federation(client, agreement, begun)
+            with gathered(failures):
+                rounds.sweep_federation(client, agreement, started)
     if failures:
         raise ExceptionGroup("sweep", failures)
 
@@ -161,11 +161,3 @@ def _create_once(store: Store, key: str, data: bytes) -> None:
     if not exists(store, key):
         with suppress(AlreadyExists):
             store.create(key, data)
-
-
-@contextmanager
-def _collected(failures: list[Exception]) -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:  # noqa: BLE001 - one study must not hold up the others
-        failures.append(error)

@@ -70,7 +70,7 @@ def _check_opening(settings: FederationSettings, approval: Approval, opening: Op
         or client not in settings.roster
         or not is_valid_decision(decision, client, settings, signing_keys)
     ]
-    needed = len(settings.client) if settings.secure_aggregation else settings.round.quorum
+    needed = settings.needed_to_start
     problem = None
     if forged:
         problem = f"has decisions or masking keys that were not signed for this study by {', '.join(forged)}"

@@ -163,6 +163,11 @@ class FederationSettings(Message):
         return self.privacy if isinstance(self.privacy, Guarantee) else None
 
     @property
+    def needed_to_start(self) -> int:
+        """How many clients must approve a study. Masks need the key of every client."""
+        return len(self.client) if self.secure_aggregation else self.round.quorum
+
+    @property
     def sends_exact_sums(self) -> bool:
         """Whether clients upload sums over their rows without noise."""
         return self.uses_sums and self.guarantee is None
