@@ -96,6 +96,12 @@ def table(text: str) -> dict[str, list[str]]:
     return {row[0].strip("`"): row[1:] for row in cells if row[0].startswith("`")}
 
 
+def listed(text: str) -> list[str]:
+    """Return the names in code with which the items of a section's lists start."""
+    starts = re.findall(r"^- (`[^`]+`(?:, `[^`]+`)*)", text, re.MULTILINE)
+    return re.findall(r"`([^`]+)`", " ".join(starts))
+
+
 # --- commands -------------------------------------------------------------------------------------------------------
 
 
@@ -245,7 +251,7 @@ def all_keys() -> Iterator[str]:
 
 
 def test_the_format_names_every_key_and_no_other() -> None:
-    found = set(table(section(FORMAT, "Keys")))
+    found = set(listed(section(FORMAT, "Keys")))
     assert found == set(all_keys())
     assert all(keys.parse(key) is not None for key in found)
 
@@ -253,7 +259,7 @@ def test_the_format_names_every_key_and_no_other() -> None:
 @pytest.mark.parametrize("name", RECORDS)
 def test_the_format_names_every_field_of_a_record_and_no_other(name: str) -> None:
     text = section(FORMAT, name)
-    assert set(table(text)) == set(RECORDS[name].model_fields)
+    assert set(listed(text)) == set(RECORDS[name].model_fields)
     for field in RECORDS[name].model_fields.values():
         for word in words_of(field.annotation):
             assert f"`{word}`" in text, f"{name}: {word}"
@@ -288,7 +294,7 @@ def test_the_examples_in_the_format_are_of_one_run() -> None:
 
 
 def test_the_format_gives_every_rejection_code_and_no_other() -> None:
-    assert sorted(table(section(FORMAT, "Admission"))) == sorted(records.RejectionCode)
+    assert sorted(listed(section(FORMAT, "Admission"))) == sorted(records.RejectionCode)
 
 
 def test_the_format_names_every_dtype() -> None:
@@ -450,9 +456,23 @@ ALL_SETTINGS = [
 ]
 
 
+def documented_settings(heading: str) -> dict[str, list[str]]:
+    """Return name → [default, meaning] of a section, with the setting in its heading and those of other sections."""
+    text = section(SETTINGS, heading)
+    items = re.findall(r"^- `(\w+)`(?: \((required|`.*?`)\))?: (.*)$", text, re.MULTILINE)
+    rows = {name: [shown or "none", meaning] for name, shown, meaning in items}
+    if form := re.search(r" with (\w+) = (.*)", heading):
+        rows.setdefault(form[1], ["required", form[2]])
+    for names, target in re.findall(r"takes (`[^.]*`)\s+as in \[.*?\]\(#([\w-]+)\)", text):
+        (source,) = (each for each in headings(SETTINGS) if anchor(each) == target)
+        inherited = documented_settings(source)
+        rows |= {name: inherited[name] for name in re.findall(r"`(\w+)`", names)}
+    return rows
+
+
 @pytest.mark.parametrize(("heading", "kind"), ALL_SETTINGS, ids=[heading for heading, _ in ALL_SETTINGS])
 def test_the_settings_name_every_setting_with_its_default_and_no_other(heading: str, kind: type[Document]) -> None:
-    found = {name: row[0].strip("`") for name, row in table(section(SETTINGS, heading)).items()}
+    found = {name: row[0].strip("`") for name, row in documented_settings(heading).items()}
     assert found == {
         name: default(field) for name, field in kind.model_fields.items() if not documents(field.annotation)
     }
@@ -460,12 +480,9 @@ def test_the_settings_name_every_setting_with_its_default_and_no_other(heading: 
 
 @pytest.mark.parametrize(("heading", "kind"), ALL_SETTINGS, ids=[heading for heading, _ in ALL_SETTINGS])
 def test_the_settings_name_every_word_that_a_setting_can_be(heading: str, kind: type[Document]) -> None:
-    for name, row in table(section(SETTINGS, heading)).items():
-        if row[1] != "as above":
-            missing = [
-                word for word in words(kind.model_fields[name].annotation) if json.dumps(word) not in " ".join(row)
-            ]
-            assert not missing, name
+    for name, row in documented_settings(heading).items():
+        allowed = words(kind.model_fields[name].annotation)
+        assert not [word for word in allowed if json.dumps(word) not in " ".join(row)], name
 
 
 def words(annotation: Any) -> list[str]:
