@@ -1,7 +1,7 @@
 """Writes into every module's README what its code says: `python -m tests.infra.readmes`.
 
 Between `<!-- example FILE module.NAME -->` and `<!-- /example -->` comes that block of a file under `infra/`, between
-`<!-- inputs -->`, `<!-- outputs -->` and their ends a table each. All else is written by hand.
+`<!-- inputs -->`, `<!-- outputs -->` and their ends a table and a list. All else is written by hand.
 """
 
 import re
@@ -42,10 +42,8 @@ def _inputs(module: Path) -> str:
 
 
 def _outputs(module: Path) -> str:
-    lines = ["| output | meaning |", "|---|---|"]
     outputs = blocks(module, "output")
-    lines += [f"| `{name}` | {_cell(text_of(output['description']))} |" for name, output in outputs.items()]
-    return "\n".join(lines)
+    return "\n".join(f"- `{name}`: {text_of(output['description'])}" for name, output in outputs.items())
 
 
 def _source(text: str, variable: str, attribute: str) -> str | None:

@@ -39,7 +39,8 @@ def test_the_modules_and_examples_are_seen():
 def test_the_readme_of_a_module_says_what_its_code_says(module: Path):
     text = (module / "README.md").read_text(encoding="utf-8")
     assert rendered(module, text) == text, "run: python -m tests.infra.readmes"
-    for mark in ("example ", "inputs", "outputs"):
+    is_applied_by_users = (module.parents[1] / "examples" / module.name).is_dir()
+    for mark in ("example ", "inputs", "outputs") if is_applied_by_users else ("inputs", "outputs"):
         assert text.count(f"<!-- {mark}") == text.count(f"<!-- /{mark.strip()}") == 1, mark
 
 
