@@ -2,13 +2,13 @@
 
 The covariance is the empirical sandwich, plus the noise, plus half the squared last step, which shows how far the fit
 had settled. A number has no bound, so a few clipped rows can matter to its slope unseen: its noise counts twice.
-Version 3 adds what a level's long tail may have lost (`long_tails`).
+Version 3 adds what a long tail of the response may have lost (`long_tails`), which also counts twice for a number.
 """
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.learners.regression.clipped_newton import FitScale, Solution
+from fedbucket.learners.regression.clipped_newton import FitScale, LateTally, Solution
 from fedbucket.learners.regression.clipped_sums import Caps, ClippedSums
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.responses import BoundedResponses
@@ -22,6 +22,7 @@ _LARGEST_TAIL_ERROR = 0.7
 _LARGEST_REACH = 1000.0  # scales
 _CURVATURE = 4.0  # widening per squared error: on a log scale, noise in a small count is skewed
 _NEAR_THRESHOLD = 0.62
+_LEAST_INFORMATION = 0.5  # of that which the whitening expects
 _PRIOR_SD = 0.4  # of a balanced coefficient, towards which withheld terms are shrunk
 
 
@@ -43,13 +44,16 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     bread = to_terms @ solution.bread
     values, vectors = np.linalg.eigh(solution.meat)
     sampling = bread @ (vectors * np.maximum(values, 0)) @ (bread @ vectors).T
-    noise = bread @ solution.noise @ bread.T * (1 + np.outer(design.has_number, design.has_number))
+    twice_for_numbers = 1 + np.outer(design.has_number, design.has_number)
+    noise = bread @ solution.noise @ bread.T * twice_for_numbers
     step = to_terms @ solution.step
     covariance = standardise @ (sampling + noise + np.outer(step, step) / 2) @ standardise.T
     withheld = _judge_terms(design, covariance, standardise @ step, standardise @ bread, solution.unmeasured)
-    covariance = covariance + standardise @ bread @ solution.unseen @ (standardise @ bread).T
+    covariance = covariance + standardise @ (bread @ solution.unseen @ bread.T * twice_for_numbers) @ standardise.T
     if sums.allows_for_tail and design.table.family != "gaussian":
         withheld[(withheld == Withheld.GIVEN) & ~(np.diag(covariance) < _LARGEST_TAIL_ERROR**2)] = Withheld.LONG_TAIL
+    if sums.allows_for_tail and _has_lost_information(state):
+        withheld[withheld == Withheld.GIVEN] = Withheld.NO_INFORMATION
     if (state["fit.reach"] > _LARGEST_REACH).any():  # many rows are clipped away, which concerns every term
         withheld[:] = Withheld.OUTLIERS
     if design.table.family != "gaussian":
@@ -67,6 +71,15 @@ def _to_terms(sums: ClippedSums) -> Floats:
     if sums.design.table.survival is None:
         matrix[0, sums.slopes] = 1.0
     return matrix
+
+
+def _has_lost_information(state: State) -> bool:
+    """Return whether the late rounds measured far less information than the whitening expects.
+
+    Then most rows were clipped, or the fit was still far from the solution, and no term's error can be trusted.
+    """
+    mean_eigenvalue = np.diag(state["late.information"]).mean() / LateTally(*state["late.tally"]).rounds
+    return bool(mean_eigenvalue < _LEAST_INFORMATION * FitScale(*state["fit.scale"]).rows)
 
 
 def _has_clipped_events(design: Design, state: State, bread: Floats, to_terms: Floats) -> NDArray[np.bool_]:

@@ -216,6 +216,7 @@ class ClippedNewton:
         with_intercept = (colouring * np.maximum(values, floor)) @ colouring[slopes:].sum(axis=0)
         meat = state["late.meat"] / count / coverage
         stretch = np.linalg.inv(state["fit.squeeze"])
+        unseen = estimate_unseen(self.sums, state, meat, sd) if self.sums.allows_for_tail else np.zeros((size, size))
         return Solution(
             point=state["late.points"] / count + step,
             step=step,
@@ -223,7 +224,7 @@ class ClippedNewton:
             unmeasured=vectors[:, values < floor],
             meat=meat,
             noise=(caps.score * sd) ** 2 * stretch @ stretch.T,
-            unseen=estimate_unseen(state, meat, sd) if self.sums.allows_for_tail else np.zeros((size, size)),
+            unseen=unseen,
             means=with_intercept[:slopes] / with_intercept[slopes:].sum(),
             dispersion=float(max(np.trace(meat), 0) / np.maximum(values, floor).sum()),
         )

@@ -26,7 +26,7 @@ _WITHHELD_TERM = {
     Withheld.NO_INFORMATION: "the noise hides it: it is nearly collinear, or it or its reference has few events",
     Withheld.TOO_WIDE: "the noise is too large for its rows and events, or for those of its reference level",
     Withheld.OUTLIERS: "an input has values very far from the rest: take its logarithm, or agree on a range or a scale",
-    Withheld.LONG_TAIL: "the outcome may have a long tail, and this level or its reference has too few rows to show it",
+    Withheld.LONG_TAIL: "the outcome may have a long tail that noise hides: merge rare levels, or narrow its bounds",
     Withheld.DEPENDS_ON_WITHHELD: "it depends on a term whose interval is withheld",
 }
 

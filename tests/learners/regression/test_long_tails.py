@@ -5,8 +5,13 @@ import pytest
 
 from benchmarks.tables.regression import total_noise
 from benchmarks.tables.regression_coverage import measure_coverage
+from fedbucket.learners.regression.clipped_intervals import conclude
+from fedbucket.learners.regression.clipped_newton import ClippedNewton
+from fedbucket.learners.regression.clipped_sums import ClippedSums
+from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.drafts import complete_study
 from fedbucket.learners.regression.estimates import estimate
+from fedbucket.learners.regression.status import Withheld
 from tests.learners.regression.test_bounds import bounded, changed
 from tests.learners.regression.test_private import FLAG, NOISE, fit, misfit
 from tests.support.tables import columns_of, table_of
@@ -35,6 +40,34 @@ def test_a_fit_that_has_settled_on_a_heap_of_zeros_still_covers():
     table = bounded(table_of({"keen": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 90)
     coverage = measure_coverage(table, [columns_of(keen=keen, y=trips)], total_noise(1.0, False, 2), studies=20)
     assert coverage.by_term()["keen: 1"] >= 0.9
+
+
+@pytest.mark.lengthy
+def test_costs_that_nearly_nobody_has_are_not_clipped_away():
+    random = np.random.default_rng(0)
+    frail = random.random(2500) < 0.25
+    costs = (random.random(2500) < np.where(frail, 0.08, 0.002)) * np.minimum(random.lognormal(2, 0.5, 2500), 30)
+    table = bounded(table_of({"frail": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 30)
+    assert measure_coverage(table, [columns_of(frail=frail, y=costs)], NOISE, studies=20).by_term()["frail: 1"] >= 0.85
+
+
+@pytest.mark.lengthy
+def test_an_interval_allows_for_two_counts_at_the_bound_that_the_noise_hides():
+    random, treated = np.random.default_rng(0), np.arange(4000) % 2 == 0
+    visits = random.poisson(3, 4000).astype(float)
+    visits[[0, 2]] = 500
+    table = bounded(table_of({"treated": FLAG}, 0, model="glm", glm={"family": "poisson", "version": 3}), 0, 500)
+    coverage = measure_coverage(table, [columns_of(treated=treated, y=visits)], total_noise(4.0, False, 3), studies=20)
+    assert coverage.by_term()["treated: 1"] >= 0.85
+
+
+@pytest.mark.parametrize(("share", "is_given"), [(1.0, True), (0.2, False)])
+def test_a_fit_that_measured_little_of_its_information_gives_no_interval(share, is_given):
+    table, (rows,) = stays("gaussian", 3)
+    state, sums = fit(table, rows).state, ClippedSums(Design(table))
+    solution = ClippedNewton(sums, NOISE).solve(state)
+    withheld = conclude(sums, {**state, "late.information": share * state["late.information"]}, solution)
+    assert list(withheld["model.withheld"] == Withheld.GIVEN) == [is_given] * 3
 
 
 @pytest.mark.parametrize(("version", "warns"), [(2, True), (3, False)])
