@@ -19,7 +19,8 @@ from numpy.typing import NDArray
 
 from benchmarks.printing import publish
 from benchmarks.tables.regression import fit_sites, total_noise
-from benchmarks.tables.regression_tables import DEVELOPMENT, HELD_OUT, SKEWED_DEVELOPMENT, SKEWED_HELD_OUT, load_model
+from benchmarks.tables.regression_tables import DEVELOPMENT, HELD_OUT, load_model
+from benchmarks.tables.skewed_tables import SKEWED_DEVELOPMENT, SKEWED_HELD_OUT
 from fedbucket.exchange.settings import Table
 from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.regression.life_table import LifeTable
