@@ -84,6 +84,8 @@ class StepSums:
         if np.count_nonzero(is_open) < 0.6 * len(nodes):
             rows = np.flatnonzero(is_open)
             nodes, weights = nodes[rows], weights.take(rows, axis=1)
+        if not len(nodes):  # no row reaches an open leaf, and `bincount` would return integers
+            return
         width = max(sums.shape[2] for sums in by_column)
         first_cells, size = nodes * width, (growth.nodes + 1) * width
         for column, sums in zip(growth.columns, by_column, strict=True):

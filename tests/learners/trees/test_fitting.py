@@ -36,8 +36,8 @@ def test_thirty_rounds_are_as_good_as_pooled_boosting(classes):
 def test_the_same_rows_give_the_same_bytes_however_they_are_divided(classes):
     table, rows = tree_table(classes), generate(900, classes)
     order = np.argsort(rows.values["a"])
-    _, whole = fit(table, [rows], 4)
-    _, divided = fit(table, [rows.take(part) for part in np.split(order, [7, 500])], 4)
+    _, whole = fit(table, [rows], 8)
+    _, divided = fit(table, [rows.take(part) for part in np.split(order, [1, 8, 500])], 8)
     assert whole["model.gains"].any()
     assert {name for name in whole if whole[name].tobytes() != divided[name].tobytes()} == set()
 
