@@ -37,6 +37,7 @@ _MAX_CLASSES, _MAX_LEVELS = 50, 100
 _MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
 FEWEST_PERSONS = 20  # who must share a level; fewer could be identified by its name
 _MIN_EVIDENCE = 5  # values that establish a pattern, and persons in each of the two largest classes
+_UNLIKELY_REPEATS = 20  # expected among random integers, so that none occurs with a probability of e⁻²⁰
 _DATE_FORMATS = ("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%Y/%m/%d", "%d-%m-%Y")
 _FORMATS = (
     None,
@@ -382,7 +383,10 @@ def _describe_doubt(counts: Seen) -> str | None:
 
 
 def _is_row_number(counts: Seen, files: int, sampled_from: int) -> bool:
-    """Return whether the cells are consecutive integers, each once per file, or a sample of such integers."""
+    """Return whether the cells are consecutive integers, each once per file, or a part of such integers.
+
+    Measurements repeat by chance, so integers that lie close together and never repeat are row numbers with gaps.
+    """
     values = [number(text) for text in counts.words]
     if (
         len(values) <= _MIN_EVIDENCE
@@ -391,7 +395,9 @@ def _is_row_number(counts: Seen, files: int, sampled_from: int) -> bool:
     ):
         return False
     span = max(values) - min(values) + 1
-    return span == len(set(values)) or span <= sampled_from
+    expected_repeats = len(values) ** 2 / (2 * span)
+    has_gaps = max(counts.words.values()) == 1 and expected_repeats >= _UNLIKELY_REPEATS
+    return span == len(set(values)) or span <= sampled_from or has_gaps
 
 
 def _propose_input(

@@ -262,6 +262,14 @@ def test_row_numbers_are_known_in_several_long_files(said: Said) -> None:
     )
 
 
+@pytest.mark.parametrize(("largest", "is_identifier"), [(1500, True), (10**7, False)])
+def test_row_numbers_with_gaps_are_told_from_large_amounts(said: Said, largest, is_identifier) -> None:
+    numbers = np.random.default_rng(0).choice(largest, 600, replace=False)
+    rows = [f"{number},{row % 7},{row % 2}" for row, number in enumerate(numbers)]
+    Path("north.csv").write_text("\n".join(["place,months,relapse", *rows]))
+    assert ("'place': it is an identifier" in said("new", "loans", "--from", "north.csv")) == is_identifier
+
+
 def test_decimal_commas_and_detection_limits_are_numbers(said: Said) -> None:
     values = ['"0,79"', '"1,530"', '"12,5"']
     rows = [f"{values[row % 3]},{row % 80 if row % 9 else '<5'},{row % 2 if row % 4 else ''}" for row in range(120)]
