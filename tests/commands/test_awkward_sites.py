@@ -186,6 +186,23 @@ def test_the_terminal_names_a_site_whose_risks_are_far_off_and_no_site_that_is_m
     assert warning[2] == "b"
 
 
+@pytest.mark.parametrize(("high", "warns"), [(100, False), (1000, True)])
+def test_new_warns_of_loose_bounds_and_keeps_that_out_of_the_draft(cli, high, warns):
+    printed = cli(f"new study --model glm --family gaussian --target age --bounds 0 {high} {write(a=patients())}")
+    assert ("a quarter of its bounds" in printed) == warns
+    assert "quarter" not in Path(DRAFTED).read_text()
+
+
+@pytest.mark.lengthy
+def test_the_noised_total_of_a_count_has_its_margin(cli):
+    frame = patients(rows=4000)
+    cli(f"new study --model glm --family poisson --target age --input risk --bounds 0 100 {write(a=frame)}")
+    cli(f"run {DRAFTED} --no-baselines")
+    found = re.search(r"age adds up to ([\d,]+)\s±\s([\d,]+)", Path("runs/study/report.html").read_text())
+    total, margin = (int(each.replace(",", "")) for each in found.groups())
+    assert abs(total - frame.age.sum()) < 3 * margin < frame.age.sum() / 10
+
+
 @pytest.mark.lengthy
 def test_a_withheld_level_causes_no_second_warning_about_the_intercept(cli):
     frame = patients(rows=4000).assign(died=[0, 1, 1] * 1333 + [0], ward=["rare"] * 21 + ["a", "b"] * 1989 + ["a"])

@@ -48,6 +48,13 @@ def fit_share(table: Table) -> float:
     return share
 
 
+def noise_in_cases(study: Study) -> float:
+    """Return the standard deviation of the noise in the number of events, or in the total of a count."""
+    sums = ClippedSums(Design(study.table))
+    per_total = study.noise_at(fit_share(study.table) * _TOTALS / 3)  # rows, responses and exposures share the round
+    return float(sums.largest_response * np.sqrt(sums.pieces) * per_total)
+
+
 class ClippedLearner(SumLearner):
     """Fits a generalised linear model, or proportional hazards that are constant between the times of the grid."""
 

@@ -6,7 +6,7 @@ from itertools import islice
 import numpy as np
 
 from fedbucket.exchange.errors import RequestError, TaskError
-from fedbucket.exchange.settings import Category, Table
+from fedbucket.exchange.settings import Category, Numeric, Table
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.sums.distribution import round_between
 from fedbucket.tables.cells import is_absent, number, word
@@ -14,6 +14,7 @@ from fedbucket.tables.columns import Columns
 from fedbucket.tables.sites import Sites
 
 _MOST_CODES = 12  # distinct numbers that may be the codes of a category
+_LEAST_FILLED = 0.25  # of the bounds of a target
 _INTERVALS, _FOLLOWED = 5, 0.95  # the grid has about so many intervals, up to this quantile of the times
 
 
@@ -86,6 +87,18 @@ def describe_incomplete_rows(table: Table, rows: Columns) -> dict[str, str]:
         problem = f"expected more complete rows than the {terms} terms, got {complete} of {len(rows)}"
         raise RequestError("inputs", f"{problem}: choose fewer columns. {causes}")
     return remarks
+
+
+def describe_loose_bounds(table: Table, rows: Columns) -> dict[str, str]:
+    """Return a remark on a numeric target whose values fill only a small part of its bounds."""
+    target, values = table.columns[table.target], rows.values[table.target]
+    if not isinstance(target, Numeric) or target.range is None or not len(values):
+        return {}
+    low, high = target.range
+    if np.ptp(values) >= _LEAST_FILLED * (high - low):
+        return {}
+    remedy = "pass the tightest --bounds that you know without these files"
+    return {table.target: f"fills under a quarter of its bounds, which can widen intervals several times: {remedy}"}
 
 
 def _count_cells(sites: Sites, name: str) -> list[Counter[str]]:

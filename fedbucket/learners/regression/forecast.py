@@ -90,7 +90,8 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
     fit = PlannedFit(ClippedSums(Design(table)), study.rows, study.noise_at(fit_share(table)), rate)
     condition = "" if fit.sums.may_have_tail else _describe_rate(event_rate)
     if fit.expects_intervals:
-        precision = f"Expect intervals about {fit.width:.1f} times as wide as those of an exact study{condition}."
+        caveat = ", and wider with loose bounds or a long tail" if fit.sums.may_have_tail else condition
+        precision = f"Expect intervals about {fit.width:.1f} times as wide as those of an exact study{caveat}."
         return Forecast(precision, tuple(warnings))
     unit = "person" if settings.protects_persons else "row"
     remedies = "; ".join(_list_remedies(settings, fit, unit))

@@ -5,10 +5,12 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fedbucket.exchange.settings import Category, FederationSettings, Table
+from fedbucket.learners.regression.clipped import noise_in_cases
 from fedbucket.learners.regression.curve_exhibits import Curves
 from fedbucket.learners.regression.design import Design, Term
 from fedbucket.learners.regression.method_text import describe_methods, describe_outcome
 from fedbucket.learners.regression.term_table import TermTable, tabulate_coefficients
+from fedbucket.learners.sums.learner import study_of
 from fedbucket.models.coefficients import WARNING, WEIGHTED_ROWS, Estimates, list_some
 from fedbucket.results.exhibits import CI, Exhibit
 from fedbucket.results.flow import read_counts
@@ -131,8 +133,7 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
     if estimates.cases is None:
         yield f"{sentence(rows)}."
     else:
-        cases = f"about {format_significant(float(f'{estimates.cases:.2g}'), 1)}"
-        cases = cases if is_private else format_count(around(estimates.cases, 0.0))
+        cases = _format_cases(estimates.cases, names.settings)
         outcome = describe_outcome(table, names)
         counted = f"{outcome} adds up to {cases}" if table.family == "poisson" else f"{cases} had {outcome}"
         where = " in the hazard ratios" if table.survival and terms.coefficients else ""
@@ -141,6 +142,16 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
     is_stratified = table.survival is not None and not is_private
     if terms.coefficients and not (terms.design.sites or is_stratified) and len(names.settings.roster) > 1:
         yield "Not adjusted for site."
+
+
+def _format_cases(cases: float, settings: FederationSettings) -> str:
+    """Return the number of events, or the total of a count, with the margin of its noise."""
+    if settings.guarantee is None:
+        return format_count(around(cases, 0.0))
+    study = study_of(settings)
+    if study.table.regression.version == 1 or study.table.has_only_curves:  # these measure it in other rounds
+        return f"about {format_significant(float(f'{cases:.2g}'), 1)}"
+    return format_count(around(cases, noise_in_cases(study)), with_margin=True)
 
 
 def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[str]:
@@ -159,9 +170,8 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[str]:
     if estimates.withheld:
         yield f"No standard errors or intervals: {estimates.withheld}. {_UNRELIABLE}"
     else:
-        yield from (
-            f"No interval for {list_some(named)}: {reason}. {_UNRELIABLE}" for reason, named in withheld.items()
-        )
+        for reason, named in withheld.items():
+            yield f"No interval for {list_some(named)}. {sentence(reason)}. {_UNRELIABLE}"
     if table.survival is not None and not estimates.problem:
         yield from _list_missing_curves(table, curves, names)
 

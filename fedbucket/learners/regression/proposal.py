@@ -192,6 +192,8 @@ def propose_regression(
     table, unused = specify_table(content, ignored, request, include)
     rows = join_columns([read_split(source, table).training for source in sites.sources])
     doubtful = _describe_codes(sites, table) | file_survey.describe_incomplete_rows(table, rows)
+    if request.private:
+        doubtful |= file_survey.describe_loose_bounds(table, rows)
     return replace(
         RegressionProposal(**vars(proposal), event_rate=measure_event_rate(table, rows)),
         table=table,

@@ -7,6 +7,7 @@ import pytest
 
 from benchmarks.tables.regression import fit_sites, simulate_rows, simulated_table, total_noise, true_survival
 from benchmarks.tables.regression_coverage import fit_pooled, measure_coverage, summarise
+from fedbucket.learners.regression.clipped import noise_in_cases
 from fedbucket.learners.regression.clipped_sums import ClippedSums
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import estimate
@@ -14,6 +15,7 @@ from fedbucket.learners.regression.forecast import PlannedFit
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.plans import learner_for
 from fedbucket.tables.columns import Columns, Split, person_weights
 from tests.support.regression import simulate_sites
 from tests.support.tables import NUMERIC, table_of
@@ -165,3 +167,15 @@ def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
         assert results.coefficients[1].low < pooled.estimate < results.coefficients[1].high
     else:
         assert "was not completed" in results.withheld
+
+
+@pytest.mark.parametrize("kind", ["binomial", "poisson", "survival"])
+def test_the_stated_noise_of_the_cases_is_their_spread(kind):
+    table, random = simulated_table(kind), np.random.default_rng(0)
+    rows, study = simulate_rows(kind, 500, random)[0], Study(table, 25, 500, NOISE)
+    learner = learner_for(study)
+    state, sd = learner.initial_state(), study.noise_at(learner.plan[0].share)
+    exact = learner.row_sum(0, state, Split(rows, rows.take(slice(0))))
+    totals = (Total(exact + sd * random.standard_normal(len(exact)), sd) for _ in range(400))
+    cases = [learner.advance(0, state, total)["model.counts"][1] for total in totals]
+    assert np.std(cases) == pytest.approx(noise_in_cases(study), rel=0.1)
