@@ -64,7 +64,7 @@ CASES = {
     "cnn/fashion": Case(None, load_fashion, 5000, Path(__file__).parent / "training" / "fashion_task.py"),
     "image/fashion": Case("image", load_fashion, 4500),
     "text/opinions": Case("text", load_opinions, 9000),
-    "lora-text/opinions": Case("lora-text", load_opinions, 600),
+    "lora-text/opinions": Case("lora-text", load_opinions, 450),
 }
 
 

@@ -38,7 +38,8 @@ def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> 
     )
     expected = "expected a run's folder, or the name of one under runs/"
     hint = f"found {', '.join(existing)}" if existing else f"found none in {Path('runs').resolve()}"
-    raise SettingsError(run, [f"{expected}: {hint}; for a bucket give its URL, for a bucket in a folder file:///…"])
+    buckets = "for a bucket give its URL or your client.toml, for a bucket in a folder file:///…"
+    raise SettingsError(run, [f"{expected}: {hint}; {buckets}"])
 
 
 def is_bucket(run: str) -> bool:
