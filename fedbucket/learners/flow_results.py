@@ -19,7 +19,7 @@ _LABELS = {
     "malformed": "left out: malformed line",
     "excluded": "left out: inclusion criteria not met",
     "without_person": "left out: no person named",
-    "without_outcome": "left out: outcome missing or not an agreed class",
+    "without_outcome": "left out: outcome missing or not valid",
     "incomplete": "left out: input missing, unlisted or not valid",
     "unpredicted": "left out: no event at the site, or no follow-up up to the horizon",
     "undeclared": "left out: beyond the declared number",

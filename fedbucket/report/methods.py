@@ -13,7 +13,7 @@ from fedbucket.wording import count, sentence, series, short
 _EXCLUSIONS = {
     "malformed": "that were malformed",
     "without_person": "that named no person",
-    "without_outcome": "whose outcome was missing or not an agreed class",
+    "without_outcome": "whose outcome was missing or not valid",
     "incomplete": "with a missing, unlisted or invalid input",
     "undeclared": "beyond a site's declared number",
 }

@@ -18,7 +18,7 @@ FLOW_TABLES = ("row-flow", "missing-sites")
 BEFORE_INCLUSION = {"malformed": "Malformed line", "excluded": "Inclusion criteria not met"}
 AFTER_INCLUSION = {
     "without_person": "No person named",
-    "without_outcome": "Outcome missing or not an agreed class",
+    "without_outcome": "Outcome missing or not valid",
     "incomplete": "Input missing, unlisted or not valid",
     "unpredicted": "No event at the site, or no follow-up up to the horizon",
     "undeclared": "Beyond the declared number",

@@ -57,7 +57,7 @@ def test_an_exact_regression_accounts_for_every_row_and_names_an_empty_site_only
     assert "rows with an input that is missing" in invoke("check", "s/clients/south.toml")
     printed = " ".join(invoke("run", "s/federation.toml", "--verbose").split())
     assert "young: this site has no usable row" in caplog.text
-    assert "not an agreed class (ill) 63" in printed
+    assert "missing or not valid (ill) 63" in printed
     assert "are left out (73 rows)" in printed
     flow = json.loads(Path("runs/s/summary.json").read_text(encoding="utf-8"))["row_flow"]
     assert {fate: each["value"] for fate, each in flow["counts"].items() if each["value"]} == {
