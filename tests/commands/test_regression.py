@@ -14,6 +14,7 @@ from click.testing import CliRunner
 
 from fedbucket.commands import main
 from fedbucket.exchange.settings import read_federation
+from fedbucket.learners.kinds import kind_of
 from fedbucket.local.simulator import Simulator
 from tests.support.regression import TERMS, assert_equals_reference, pool, simulate_sites, write_sites
 
@@ -163,6 +164,14 @@ def test_new_warns_if_the_declared_rows_are_likely_too_few_for_intervals(cli, ro
     printed = " ".join(new(cli, pool(simulate_sites("binomial", [rows] * 3)), *GLM).split())
     assert ("likely to be withheld with 450" in printed) == warns
     assert ("secure aggregation with all sites required" in printed) == warns
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "name"), [("binomial", GLM, "Logistic regression"), ("survival", SURVIVAL, "Survival analysis")]
+)
+def test_a_review_names_the_method_as_new_does(cli, kind, options, name):
+    assert name in new(cli, pool(simulate_sites(kind)), *options)
+    assert kind_of(read_federation(Path("study/federation.toml"))).describe().model.startswith(f"{name} of ")
 
 
 def test_new_points_out_numbers_that_may_be_codes(cli):

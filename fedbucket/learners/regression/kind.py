@@ -13,7 +13,7 @@ from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.forecast import forecast_regression
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.regression.notes import SITE_DISCLOSURE
+from fedbucket.learners.regression.notes import METHOD_NAMES, SITE_DISCLOSURE
 from fedbucket.learners.regression.presentation import present_regression
 from fedbucket.learners.regression.table_model import load_regression
 from fedbucket.learners.sums.forecast import Forecast
@@ -50,8 +50,7 @@ class RegressionKind(SumKind):
 
     def describe(self) -> Description:
         table = self.table
-        model = f"A {table.family} generalised linear model" if table.glm else "A survival model"
-        model = "Survival curves" if table.has_only_curves else model
+        model = "Survival curves" if table.has_only_curves else METHOD_NAMES[table.family][0]
         disclosures = (SITE_DISCLOSURE,) if table.regression.site_effects else ()
         return Description(
             f"{model} of {table.target!r}, on all complete rows", disclosures, self.reconstruction_warnings

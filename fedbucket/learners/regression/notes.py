@@ -11,6 +11,12 @@ from fedbucket.learners.regression.status import Withheld
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.models.coefficients import WARNING, WEIGHTED_ROWS, list_some
 
+METHOD_NAMES = {  # by family: the usual name, and what is estimated
+    "binomial": ("Logistic regression", "odds ratios"),
+    "poisson": ("Poisson regression", "rate ratios"),
+    "gaussian": ("Linear regression", "mean differences"),
+    None: ("Survival analysis", "curves and hazard ratios"),
+}
 SITE_DISCLOSURE = (
     "Each site gets its own intercept. This reveals each site's size, outcome rate and input means, even under secure "
     "aggregation."

@@ -16,7 +16,7 @@ from fedbucket.learners.proposals.schema import build_table, find_column, retarg
 from fedbucket.learners.regression import drafts, file_survey
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.forecast import forecast_regression, measure_event_rate
-from fedbucket.learners.regression.notes import SITE_DISCLOSURE
+from fedbucket.learners.regression.notes import METHOD_NAMES, SITE_DISCLOSURE
 from fedbucket.learners.regression.specification import FIELDS, Specification, specify_table, split_level
 from fedbucket.tables.columns import join_columns, read_split
 from fedbucket.tables.proposal import Proposal, propose
@@ -25,12 +25,6 @@ from fedbucket.wording import count
 
 _EXACT_ROUNDS = 10
 _ANY_SITE = "site"  # stands for the site effects until the roster is known
-_METHODS = {  # by family: the usual name, and what is estimated
-    "binomial": ("Logistic regression", "odds ratios"),
-    "poisson": ("Poisson regression", "rate ratios"),
-    "gaussian": ("Linear regression", "mean differences"),
-    None: ("Survival analysis", "curves and hazard ratios"),
-}
 _OPTIONS = (
     Option(
         "--family",
@@ -226,7 +220,7 @@ def describe_regression(settings: FederationSettings, event_rate: float | None =
     if table.has_only_curves:
         yield f"Survival curves of {outcome}, without inputs"
         return
-    method, estimates = _METHODS[table.family]
+    method, estimates = METHOD_NAMES[table.family]
     yield f"{method} of {outcome} with {count(len(Design(table).terms) - 1, 'term')}, for {estimates}"
     if table.regression.site_effects:
         yield SITE_DISCLOSURE
