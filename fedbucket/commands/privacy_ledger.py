@@ -77,7 +77,7 @@ def _echo_without_budget(client: ClientSettings, without_dp: list[str], as_json:
         found = {"client": client.id, "dataset": client.dataset, "charges": [], "studies_without_dp": without_dp}
         click.echo(json.dumps(found, indent=2))
         return
-    click.echo(f"data set {client.dataset} of {client.id} has no [budget], and so no privacy ledger")
+    click.echo(f"data set {client.dataset!r} of {client.id} has no [budget], and so no privacy ledger")
     click.echo(f"  {describe_without_dp(without_dp) or 'no federation has used it'}")
 
 
@@ -126,7 +126,7 @@ def _account_table(found: dict[str, Any]) -> str:
     rounds: dict[str, int] = {}
     for charge in found["charges"]:
         rounds[charge["federation"]] = rounds.get(charge["federation"], 0) + 1
-    lines = [f"data set {found['dataset']} of {found['client']} ({unit})"]
+    lines = [f"data set {found['dataset']!r} of {found['client']} ({unit})"]
     if set(found["tables"]) - {DEFAULT_TABLE}:
         lines.append(f"  tables: {', '.join(found['tables'])}")
     lines.append(f"  spent    ε = {found['epsilon_spent']:.4f} of {found['epsilon_budget']:g} granted")

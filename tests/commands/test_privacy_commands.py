@@ -88,7 +88,7 @@ def test_the_ledger_says_where_a_federation_would_take_the_account_and_when_that
     federation = written(tmp_path, "federation.toml", FEDERATION)
     lines = said("ledger", client, "--federation", federation).splitlines()
     assert lines == [
-        f"data set patients of hospital-a ({UNIT})",
+        f"data set 'patients' of hospital-a ({UNIT})",
         "  spent    ε = 0.0000 of 8 granted",
         "  one more ε = 1.1491: within the budget",
         "  all 30   ε = 8.0000: within the budget",
