@@ -95,9 +95,10 @@ def accuracies(folder: Path, cache: Path, rounds: int) -> dict[str, Any]:
     finally:
         os.chdir(before)
     environment = os.environ | {"PYTHONPATH": f"{folder}{os.pathsep}{root}"}
+    limit = 300 + 60 * rounds  # seconds. Flower waits forever if Ray fails to start, as it may on a busy machine.
     for command in (["fedbucket", "run", "federation/federation.toml"], ["benchmarks.training.flower_quickstart"]):
-        done = subprocess.run([python, "-m", *command], cwd=folder, env=environment, stdout=subprocess.PIPE, check=True)
-    found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+        printed = subprocess.check_output([python, "-m", *command], cwd=folder, env=environment, timeout=limit)
+    found: dict[str, Any] = json.loads(printed.splitlines()[-1])
     return found
 
 
