@@ -30,7 +30,7 @@ def test_every_way_through_a_race_ends_well(race: Race):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("race", [race for race in races() if race not in QUICK], ids=lambda race: race.name)
+@pytest.mark.parametrize("race", [race for race in RACES.values() if race not in QUICK], ids=lambda race: race.name)
 def test_every_way_through_the_other_races_ends_well(race: Race):
     test_every_way_through_a_race_ends_well(race)
 
