@@ -26,7 +26,7 @@ SBOM = $(BIN)/python -W ignore::UserWarning -m cyclonedx_py requirements --outpu
 VERSION = -c 'import sys; print("%d.%d" % sys.version_info[:2])'
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long installation test-all fuzz soak conformance typed azurite requirements sbom lint site links breast-cancer loans cnn images lora-text pretrained clean help
+.PHONY: dev bytecode tools transformers terraform lint-ci demo console emulate test test-long installation test-all fuzz soak conformance typed azurite requirements sbom lint site links breast-cancer loans cnn images lora-text pretrained clean help
 
 demo: $(VENV)/examples  ## a network for handwritten digits at twenty small sites, with secure aggregation and differential privacy
 	@$(BIN)/python -m examples.demo
@@ -61,16 +61,16 @@ emulate: $(VENV)/dev azurite  ## the digits across emulated clouds: the parent i
 
 dev: $(VENV)/dev azurite  ## install the development environment and the cloud emulators
 
-test: $(VENV)/dev azurite  ## the quick tests: run them before every commit
+test: bytecode azurite  ## the quick tests: run them before every commit
 	$(PYTEST) -m "not slow and not lengthy"
 
-test-long: $(VENV)/dev azurite transformers  ## the longer tests: whole runs, emulated clouds, the browser, Hugging Face models
+test-long: bytecode azurite transformers  ## the longer tests: whole runs, emulated clouds, the browser, Hugging Face models
 	$(PYTEST) -m "lengthy and not slow"
 
 installation: $(VENV)/dev azurite  ## install each role from the wheel, and the package from the sdist and from git; run the image's steps
 	PIP_COMPILE=false $(BIN)/python -m pytest -q tests/installation
 
-test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow
+test-all: bytecode azurite transformers  ## every test, including those marked slow
 	$(PYTEST)
 
 terraform:  ## fmt, validate, test and tflint in every folder of infra/; FEDBUCKET_TF_PLUGINS lists local plugin folders
@@ -83,6 +83,10 @@ tools:  ## Terraform, tflint, MinIO, PostgreSQL, actionlint and shellcheck from 
 		echo "$(PROGRAMS)" > $(TOOLS)/ready; }
 
 transformers: $(VENV)/transformers
+
+# The tests start hundreds of processes. Where PYTHONDONTWRITEBYTECODE is set, each would compile the source again.
+bytecode: $(VENV)/dev
+	@$(BIN)/python -m compileall -q fedbucket aggregator emulation
 
 fuzz: $(VENV)/dev  ## fuzz the parsers of weight files, headers, keys, events and settings; SECONDS=900 sets the time for each
 	$(INSTALL) atheris
