@@ -199,7 +199,9 @@ def test_a_split_that_is_drawn_anew_at_each_call_is_refused(clinic: Path, said: 
 
 def test_rows_in_another_order_at_each_call_are_the_same_rows(clinic: Path, said: Said) -> None:
     change(clinic / "task.py", "    # Each row", "    np.random.default_rng().shuffle(rows)\n    # Each row")
-    assert "Finished clinic" in said("run", "clinic/federation.toml", status=0)
+    assert re.search(
+        r"Finished clinic[^:]*: \w+ sites, (2|two) rounds", said("run", "clinic/federation.toml", status=0)
+    )
 
 
 @pytest.mark.parametrize(
@@ -217,7 +219,9 @@ def test_rows_in_another_order_at_each_call_are_the_same_rows(clinic: Path, said
 )
 def test_what_is_unusual_and_sound_runs(clinic: Path, said: Said, more: str) -> None:
     append(clinic / "task.py", f"\n\n{more}\n")
-    assert "Finished clinic" in said("run", "clinic/federation.toml", status=0)
+    assert re.search(
+        r"Finished clinic[^:]*: \w+ sites, (2|two) rounds", said("run", "clinic/federation.toml", status=0)
+    )
 
 
 @pytest.mark.parametrize(
@@ -258,7 +262,9 @@ def test_a_single_row_that_is_left_for_the_last_batch_stops_no_batch_normalisati
     task = load_task(clinic / "task.py")
     rows = len(task.data(str(clinic / "data/hospital-a.csv"), "train"))
     change(clinic / "federation.toml", "batch_size = 32", f"batch_size = {rows - 1}")
-    assert "Finished clinic" in said("run", "clinic/federation.toml", status=0)
+    assert re.search(
+        r"Finished clinic[^:]*: \w+ sites, (2|two) rounds", said("run", "clinic/federation.toml", status=0)
+    )
 
 
 # The data.
