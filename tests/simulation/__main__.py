@@ -63,7 +63,7 @@ def _explore() -> int:
     with campaign.hushed():
         for race in small_worlds.races():
             found = small_worlds.explore(race)
-            print(f"{found.states:6} states, {found.ends:5} ends: {race.name}", flush=True)
+            print(f"{found.states:6} states, {len(found.ends):5} ends: {race.name}", flush=True)
     return 0
 
 

@@ -1,8 +1,9 @@
 """Two clients, two rounds, two functions at the same time: every interleaving of their calls to stores, and every place
 where one of them may die.
 
-States that are the same (what is in the buckets, and what each function has seen so far) are visited once; that is
-complete, since a function is a function of what it sees.
+Interleavings that no function can tell apart are run once (partial-order reduction). Objects are only ever created, so
+a read commutes with every call but the creation of an object that it would find. States that are the same (what is in
+the buckets, and what each running function has seen) are visited once, since a function depends only on what it sees.
 """
 
 import sys
@@ -17,7 +18,7 @@ from greenlet import getcurrent, greenlet
 
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import FedbucketError
-from fedbucket.exchange.stores import READ_LIMIT, ObjectInfo, Store, Writer
+from fedbucket.exchange.stores import READ_LIMIT, ObjectInfo, Store, Writer, exists
 from fedbucket.exchange.triggers.events import ObjectCreated
 from tests.support.arithmetic import reference
 from tests.support.buckets import Bucket
@@ -28,6 +29,7 @@ from tests.support.watched import Killed
 PAIR = ("alder", "birch")
 Act = Callable[[Federation], object]
 Step = tuple[int, bool]  # which function goes on, or dies
+Path = list[Step]
 State = tuple[Any, ...]
 
 
@@ -48,38 +50,66 @@ class Race:
 
 @dataclass
 class Explored:
-    """How much there was to see: different states, and different ends."""
+    """How much there was to see.
+
+    Attributes:
+        states: how many were visited.
+        ends: the different outcomes once both functions have ended.
+    """
 
     states: int = 0
-    ends: int = 0
+    ends: set[State] = field(default_factory=set)
 
 
-def explore(race: Race) -> Explored:
-    """Visit every state of a race, and let the run go on to its end from each of its ends."""
+def every_write(run: "Run") -> list[Path]:
+    """Return the ways to the next creation of an object, one for each set of reads that miss this object.
+
+    Each function runs up to its next creation. The other's reads come after that creation, or before it up to one that
+    would find the object. If neither creates anything, both have now ended, and there is no way on.
+    """
+    before = list(run.taken)
+    reads = [run.read_on(number) for number in (0, 1)]
+    ways = []
+    for writer, reader in ((0, 1), (1, 0)):
+        if (write := run.waiting[writer]) is not None:
+            early = [count for count, read in enumerate(reads[reader], 1) if read.finds(write)]
+            up_to_it = before + [(writer, False)] * len(reads[writer])
+            ways += [up_to_it + [(reader, False)] * count + [(writer, False)] for count in (0, *early)]
+    return ways
+
+
+def every_call(run: "Run") -> list[Path]:
+    """Return the ways to the next call of either function: no reduction, to check `every_write` against."""
+    return [[*run.taken, (number, False)] for number in run.alive]
+
+
+def explore(race: Race, ways_on: Callable[["Run"], list[Path]] = every_write) -> Explored:
+    """Find every end of a race, and let the federation run from each to its own end."""
     federation = race.prepare()
     restore = _snapshot(federation)
     seen: set[State] = set()
-    found = Explored()
-    paths: list[list[Step]] = [[]]
+    checked: set[State] = set()
+    ends: set[State] = set()
+    paths: list[Path] = [[]]
     while paths:
         restore()
-        run = _Run(federation, race.functions)
-        for step in paths.pop():
-            run.go(*step)
-        while (state := run.state()) not in seen:
-            seen.add(state)
-            if not (steps := run.steps()):
-                found.ends += 1
-                _check_end(race, federation, run)
-                break
-            paths += [[*run.taken, step] for step in steps[1:]]
-            run.go(*steps[0])
+        run = Run(federation, race.functions)
+        while paths and run.leads_to(paths[-1]):  # a path that only goes further needs no new start
+            for step in paths.pop()[len(run.taken) :]:
+                run.go(*step)
+            if (state := run.state()) not in seen:
+                seen.add(state)
+                paths += run.deaths()
+                paths += ways_on(run)
+                if not run.alive and (end := run.state()) not in checked:
+                    checked.add(end)
+                    ends.add(run.outcome())
+                    _check_end(race, federation, run)
         run.close()
-    found.states = len(seen)
-    return found
+    return Explored(len(seen), ends)
 
 
-def _check_end(race: Race, federation: Federation, run: "_Run") -> None:
+def _check_end(race: Race, federation: Federation, run: "Run") -> None:
     federation.watch = lambda store: store
     try:
         for function, error in zip(race.functions, run.errors, strict=True):
@@ -95,26 +125,50 @@ def _check_end(race: Race, federation: Federation, run: "_Run") -> None:
         raise
 
 
+@dataclass(frozen=True)
+class _Call:
+    """A call to a store that a function is about to make.
+
+    Attributes:
+        prefix: of every key that it touches.
+    """
+
+    store: Store
+    prefix: str
+    creates: bool = False
+
+    def writes(self) -> bool:
+        """Return whether it would change the store now. Creating an object that exists only reads."""
+        return self.creates and not exists(self.store, self.prefix)
+
+    def finds(self, write: "_Call") -> bool:
+        """Return whether its result may depend on the object that `write` creates."""
+        return self.store is write.store and write.prefix.startswith(self.prefix)
+
+
 @dataclass
-class _Run:
+class Run:
     """One way through a race, so far.
 
     Attributes:
         taken: the steps.
         seen: by function, what its calls to stores came to.
+        waiting: by function, its next call; None once it has ended.
     """
 
     federation: Federation
     functions: Sequence[Act]
-    taken: list[Step] = field(default_factory=list)
+    taken: Path = field(default_factory=list)
     errors: list[BaseException | None] = field(default_factory=list)
     seen: list[list[Any]] = field(default_factory=list)
+    waiting: list[_Call | None] = field(default_factory=list)
     _contexts: list[greenlet] = field(default_factory=list)
     _current: int = -1
 
     def __post_init__(self) -> None:
         self.errors = [None] * len(self.functions)
         self.seen = [[] for _ in self.functions]
+        self.waiting = [None] * len(self.functions)
         draws = [np.random.default_rng(number).standard_normal for number in range(len(self.functions))]
         self.federation.watch = lambda store: _Stepped(store, self)
         self.federation._normals = lambda count: draws[self._current](count)
@@ -122,29 +176,53 @@ class _Run:
         for number in range(len(self.functions)):
             self._switch(number)  # up to its first call
 
-    def steps(self) -> list[Step]:
-        """Return what may happen next; one death is enough."""
-        alive = [number for number, context in enumerate(self._contexts) if not context.dead]
-        may_die = not any(died for _, died in self.taken)
-        return [(number, False) for number in alive] + [(number, True) for number in alive if may_die]
+    @property
+    def alive(self) -> list[int]:
+        """The functions that have not ended."""
+        return [number for number, call in enumerate(self.waiting) if call is not None]
+
+    def leads_to(self, path: Path) -> bool:
+        """Return whether `path` begins with the steps taken so far."""
+        return path[: len(self.taken)] == self.taken
+
+    def deaths(self) -> list[Path]:
+        """Return the ways on in which a function dies now; one death is enough."""
+        if any(died for _, died in self.taken):
+            return []
+        return [[*self.taken, (number, True)] for number in self.alive]
+
+    def read_on(self, number: int) -> list[_Call]:
+        """Let a function go on until it would change a store, or ends. Return the calls that it made."""
+        calls = []
+        while (call := self.waiting[number]) is not None and not call.writes():
+            calls.append(call)
+            self.go(number, dies=False)
+        return calls
 
     def go(self, number: int, dies: bool) -> None:
         """Let a function go on to its next call, or die before it."""
         self.taken.append((number, dies))
         self._switch(number, Killed("here") if dies else None)
 
-    def state(self) -> State:
-        """Return all that the future depends on."""
+    def outcome(self) -> State:
+        """Return what is in the buckets, and which function has died or failed."""
         return (
             *(frozenset((key, at.data) for key, at in bucket._objects.items()) for bucket in _buckets(self.federation)),
-            *(tuple(seen) for seen in self.seen),
             *(type(error) for error in self.errors),
-            *(context.dead for context in self._contexts),
         )
 
-    def stop(self) -> None:
+    def state(self) -> State:
+        """Return all that the future and the checks depend on."""
+        return (
+            self.outcome(),
+            *(frozenset(bucket.attempts) for bucket in _buckets(self.federation)),
+            *(tuple(seen) if number in self.alive else None for number, seen in enumerate(self.seen)),
+        )
+
+    def stop(self, call: _Call) -> None:
         """Stop the function whose turn it is, before a call."""
         if self._current >= 0:
+            self.waiting[self._current] = call
             getcurrent().parent.switch()
 
     def note(self, what: Any) -> None:
@@ -158,7 +236,7 @@ class _Run:
                 self._switch(number, Killed("over"))
 
     def _switch(self, number: int, error: BaseException | None = None) -> None:
-        self._current = number
+        self._current, self.waiting[number] = number, None
         context = self._contexts[number]
         context.parent = getcurrent()
         context.throw(error) if error is not None else context.switch()
@@ -174,19 +252,19 @@ class _Run:
 class _Stepped:
     """A store whose every visible call is a step of a run; ranges of a pinned version are the same at any time."""
 
-    def __init__(self, inner: Store, run: _Run) -> None:
+    def __init__(self, inner: Store, run: Run) -> None:
         self.url = inner.url
         self._inner = inner
         self._run = run
 
     def create(self, key: str, data: bytes) -> str:
-        return self._step(lambda: self._inner.create(key, data), ("create", key))
+        return self._step(lambda: self._inner.create(key, data), "create", key)
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
-        return self._step(lambda: self._inner.read(key, version, limit), ("read", key))
+        return self._step(lambda: self._inner.read(key, version, limit), "read", key)
 
     def stat(self, key: str) -> ObjectInfo:
-        return self._step(lambda: self._inner.stat(key), ("stat", key))
+        return self._step(lambda: self._inner.stat(key), "stat", key)
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
         self._inner.read_into(key, offset, buffer, version)
@@ -196,25 +274,32 @@ class _Stepped:
         try:
             with self._inner.writer(key, size) as out:
                 yield out
-                self._run.stop()
+                self._run.stop(_Call(self._inner, key, creates=True))
         finally:
             self._run.note(("commit", key, sys.exc_info()[0]))
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
-        return iter(self._step(lambda: tuple(self._inner.list(prefix)), ("list", prefix)))
+        return iter(self._step(lambda: tuple(self._inner.list(prefix)), "list", prefix))
 
     def folders(self) -> Iterator[str]:
-        return iter(self._step(lambda: tuple(self._inner.folders()), ("folders",)))
+        return iter(self._step(lambda: tuple(self._inner.folders()), "folders", ""))
 
-    def _step(self, call: Callable[[], Any], name: tuple[str, ...]) -> Any:
-        self._run.stop()
+    def _step(self, call: Callable[[], Any], name: str, prefix: str) -> Any:
+        self._run.stop(_Call(self._inner, prefix, creates=name == "create"))
         try:
             found = call()
         except FedbucketError as error:
-            self._run.note((*name, type(error)))
+            self._run.note((name, prefix, type(error)))
             raise
-        self._run.note((*name, found))
+        self._run.note((name, prefix, None if name == "create" else _without_versions(found)))
         return found
+
+
+def _without_versions(found: Any) -> Any:
+    """Return a call's result without versions, which only tell in what order objects were created."""
+    if isinstance(found, tuple):
+        return tuple(map(_without_versions, found))
+    return found.key if isinstance(found, ObjectInfo) else found
 
 
 def _buckets(federation: Federation) -> list[Bucket]:

@@ -5,12 +5,10 @@ from collections.abc import Iterator
 import pytest
 
 from tests.simulation import campaign
-from tests.simulation.small_worlds import Race, explore, races
+from tests.simulation.small_worlds import Race, every_call, explore, races
 
 RACES = {race.name: race for race in races()}
-QUICK = [
-    race for name, race in RACES.items() if name.endswith("round 1") and not {"noise,", "past"} & set(name.split())
-]
+NOISED = [race for name, race in RACES.items() if "with noise" in name]
 PAST_THE_DEADLINE = RACES["sweep and aggregate past the deadline in round 1"]
 
 
@@ -20,22 +18,39 @@ def _hushed() -> Iterator[None]:
         yield
 
 
-@pytest.mark.lengthy
-@pytest.mark.parametrize("race", QUICK, ids=lambda race: race.name)
+@pytest.mark.parametrize(
+    "race",
+    [
+        pytest.param(race, id=name, marks=pytest.mark.slow if race in NOISED else pytest.mark.lengthy)
+        for name, race in RACES.items()
+    ],
+)
 def test_every_way_through_a_race_ends_well(race: Race):
-    found = explore(race)
-    print(f"{race.name}: {found.states} states, {found.ends} ends")
-    assert found.states > 500
-    assert found.ends > 50
+    found = explore(race)  # checks each end
+    print(f"{race.name}: {found.states} states, {len(found.ends)} ends")
+    assert found.states > len(found.ends) >= 3  # nobody dies, or either function does
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("race", [race for race in RACES.values() if race not in QUICK], ids=lambda race: race.name)
-def test_every_way_through_the_other_races_ends_well(race: Race):
-    test_every_way_through_a_race_ends_well(race)
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    "name",
+    ["an aggregate and its redelivery in round 1", PAST_THE_DEADLINE.name, "train and its redelivery in round 1"],
+)
+def test_the_reduction_finds_the_ends_of_all_interleavings(name: str):
+    reduced, full = explore(RACES[name]), explore(RACES[name], every_call)
+    assert reduced.ends == full.ends
+    assert reduced.states < full.states
 
 
-@pytest.mark.slow
-def test_a_cohort_that_is_listed_again_is_found():
-    with campaign.called("list again after freezing").applied(), pytest.raises(AssertionError):
-        explore(PAST_THE_DEADLINE)
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    ("mutant", "race"),
+    [
+        ("list again after freezing", PAST_THE_DEADLINE),
+        ("the drawn bytes uploaded in place of those read back", NOISED[1]),
+    ],
+    ids=["cohort", "noise"],
+)
+def test_a_fault_that_needs_a_race_is_found(mutant: str, race: Race):
+    with campaign.called(mutant).applied(), pytest.raises(AssertionError, match="in the order"):
+        explore(race)
