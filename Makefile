@@ -16,7 +16,8 @@ PROGRAMS := terraform=1.15.5 tflint minio-server minio-client actionlint shellch
 	terraform-provider-google=7.33.0 terraform-provider-azurerm=4.74.0 terraform-provider-azuread=3.8.0 \
 	terraform-provider-time=0.14.0 terraform-provider-random=3.9.0
 WITH_TOOLS = PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH"
-PYTEST = $(WITH_TOOLS) $(BIN)/python -m pytest -n 2 --dist worksteal
+# The tests start hundreds of processes, also in copies of the project. Without bytecode, each would compile the source.
+PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest --dist worksteal
 # Excluded from the functions' requirements: functions train on CPUs, and only PyPI's Linux builds of PyTorch need these.
 CUDA := cuda-bindings cuda-toolkit nvidia-cudnn-cu13 nvidia-cusparselt-cu13 nvidia-nccl-cu13 nvidia-nvshmem-cu13 triton
 RESOLVE = printf '%s\n' $(CUDA) | $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --excludes - \
@@ -26,7 +27,7 @@ SBOM = $(BIN)/python -W ignore::UserWarning -m cyclonedx_py requirements --outpu
 VERSION = -c 'import sys; print("%d.%d" % sys.version_info[:2])'
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: dev bytecode tools transformers terraform lint-ci demo console emulate test test-long installation test-all fuzz soak conformance typed azurite requirements sbom lint site links breast-cancer loans cnn images lora-text pretrained clean help
+.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long installation test-all fuzz soak conformance typed azurite requirements sbom lint site links breast-cancer loans cnn images lora-text pretrained clean help
 
 demo: $(VENV)/examples  ## a network for handwritten digits at twenty small sites, with secure aggregation and differential privacy
 	@$(BIN)/python -m examples.demo
@@ -61,17 +62,18 @@ emulate: $(VENV)/dev azurite  ## the digits across emulated clouds: the parent i
 
 dev: $(VENV)/dev azurite  ## install the development environment and the cloud emulators
 
-test: bytecode azurite  ## the quick tests: run them before every commit
-	$(PYTEST) -m "not slow and not lengthy"
+test: $(VENV)/dev azurite  ## the quick tests: run them before every commit
+	$(PYTEST) -n 2 -m "not slow and not lengthy"
 
-test-long: bytecode azurite transformers  ## the longer tests: whole runs, emulated clouds, the browser, Hugging Face models
-	$(PYTEST) -m "lengthy and not slow"
+# Three processes for two cores, because many of these tests wait for a server or a timeout.
+test-long: $(VENV)/dev azurite transformers  ## the longer tests: whole runs, emulated clouds, the browser, Hugging Face models
+	$(PYTEST) -n 3 -m "lengthy and not slow"
 
 installation: $(VENV)/dev azurite  ## install each role from the wheel, and the package from the sdist and from git; run the image's steps
 	PIP_COMPILE=false $(BIN)/python -m pytest -q tests/installation
 
-test-all: bytecode azurite transformers  ## every test, including those marked slow
-	$(PYTEST)
+test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow
+	$(PYTEST) -n 2
 
 terraform:  ## fmt, validate, test and tflint in every folder of infra/; FEDBUCKET_TF_PLUGINS lists local plugin folders
 	$(WITH_TOOLS) $(PYTHON) infra/check.py
@@ -83,10 +85,6 @@ tools:  ## Terraform, tflint, MinIO, PostgreSQL, actionlint and shellcheck from 
 		echo "$(PROGRAMS)" > $(TOOLS)/ready; }
 
 transformers: $(VENV)/transformers
-
-# The tests start hundreds of processes. Where PYTHONDONTWRITEBYTECODE is set, each would compile the source again.
-bytecode: $(VENV)/dev
-	@$(BIN)/python -m compileall -q fedbucket aggregator emulation
 
 fuzz: $(VENV)/dev  ## fuzz the parsers of weight files, headers, keys, events and settings; SECONDS=900 sets the time for each
 	$(INSTALL) atheris

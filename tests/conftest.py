@@ -1,6 +1,7 @@
 """Settings of the whole suite."""
 
 import atexit
+import gc
 import importlib
 import os
 import secrets
@@ -49,6 +50,11 @@ SEED = os.environ.setdefault("FEDBUCKET_SIMULATION_SEED", str(secrets.randbelow(
 def pytest_report_header() -> str:
     """Print the seed of the simulation."""
     return f"simulation: FEDBUCKET_SIMULATION_SEED={SEED}"
+
+
+def pytest_collection_finish() -> None:
+    """Spare the garbage collector the modules and tests, which live until the end."""
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)
