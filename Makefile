@@ -73,7 +73,8 @@ installation: $(VENV)/dev azurite  ## install each role from the wheel, and the 
 	PIP_COMPILE=false $(BIN)/python -m pytest -q tests/installation
 
 test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow
-	$(PYTEST) -n 2
+	$(PYTEST) -n 2 -m "not alone"
+	$(PYTEST) -m alone
 
 terraform:  ## fmt, validate, test and tflint in every folder of infra/; FEDBUCKET_TF_PLUGINS lists local plugin folders
 	$(WITH_TOOLS) $(PYTHON) infra/check.py

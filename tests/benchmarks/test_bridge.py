@@ -33,6 +33,7 @@ app = ClientApp(lambda context: Site().to_client())
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # Ray gives up when its agent starts slowly
 def test_flowers_quickstart_learns_here_what_it_learns_in_flowers_simulation(tmp_path: Path) -> None:
     found = accuracies(tmp_path, ROOT / ".cache" / "benchmarks", rounds=6)
     assert found["fedbucket"] > 0.9
