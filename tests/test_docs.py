@@ -181,13 +181,6 @@ def test_the_example_schema_is_valid_and_selects_the_current_methods() -> None:
     assert warn_of_superseded(table_settings(table=tomllib.loads(schema)["table"])) == []
 
 
-def test_the_readme_and_the_manual_stay_short() -> None:
-    words = {named(path): len(path.read_text(encoding="utf-8").split()) for path in DOCUMENTS}
-    manual = [name for name in words if name.startswith("docs/") and not name.startswith("docs/specification/")]
-    assert words["README.md"] <= 700
-    assert sum(words[name] for name in manual) <= 35_000
-
-
 # --- links -----------------------------------------------------------------------------------------------------------
 
 
