@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from fedbucket.runs.loading import Source
     from fedbucket.runs.run import Run
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = ["Run", "TableModel", "load", "open", "run"]
 _CLASSES = {"Run": "fedbucket.runs.run:Run", "TableModel": "fedbucket.models.table_model:TableModel"}
 

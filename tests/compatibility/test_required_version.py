@@ -19,7 +19,7 @@ from tests.compatibility.make_fixtures import COMMITS, FIXTURES
 from tests.support.member_folders import PRIVACY
 from tests.support.member_folders import TABLE as TODAYS_TABLE
 
-NEWEST = list(read_schemas())[-1]
+NEWEST = "0.2.0"
 TABLE = {name: value for name, value in TODAYS_TABLE.items() if name != "holdout"}
 READER = """
 import json, sys
