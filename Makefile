@@ -188,7 +188,7 @@ $(TEXTS): | $(VENV)/python
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check --no-deps --no-binary :all: --dest $(@D) vaderSentiment==0.5
 
 # The Azure Functions runtime declares Python 3.13, but runs on 3.11, so pip ignores that requirement.
-# The emulators are not in the wheel: the link lets `python -m emulation` be called from any folder.
+# emulation/ is not in the wheel: the link lets `python -m emulation` be called from any folder.
 $(VENV)/dev: pyproject.toml constraints.txt | sound-python $(VENV)/python
 	$(INSTALL) --editable '.[dev]'
 	$(INSTALL) --no-deps --ignore-requires-python azure-functions-runtime azurefunctions-extensions-base

@@ -1,16 +1,11 @@
 """`python -m emulation FEDERATION`: a federation across emulated clouds, and the same in one process, to compare."""
 
-import json
-import sys
 from pathlib import Path
 
 import click
 
-from emulation.placement import Cloud
-from emulation.run import run_emulated
-from fedbucket.commands.results import results_in_words
-from fedbucket.commands.terminal import plain_errors
-from fedbucket.local.progress import log_beside_the_line
+from fedbucket.commands.emulators import run_on_emulators
+from fedbucket.emulators.placement import Cloud
 
 
 @click.command()
@@ -27,11 +22,7 @@ def main(
 
     The parent is in one of two clouds, the clients are in both, and the last one is on hardware of its own.
     """
-    with plain_errors():
-        log_beside_the_line()
-        folder, summary = run_emulated(federation, parent, out, init, chaos, None if as_json else sys.stderr)
-        click.echo(json.dumps(summary, indent=2) if as_json else results_in_words(folder, summary))
-        raise SystemExit(summary["exit_status"])
+    run_on_emulators(federation, parent, out, init, chaos, as_json)
 
 
 if __name__ == "__main__":

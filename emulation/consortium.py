@@ -24,16 +24,16 @@ import numpy as np
 import tomli_w
 
 import emulation
-from emulation.events.router import Router
-from emulation.functions import start_functions
-from emulation.hosts.process import Process
-from emulation.placement import TIME_LIMIT, Cloud
-from emulation.run import in_environment
-from emulation.stores.buckets import make_bucket
 from fedbucket.cloud.packaging import package
 from fedbucket.commands import main as fedbucket
 from fedbucket.commands.terminal import plain_errors
 from fedbucket.consortium import joining
+from fedbucket.emulators.events.router import Router
+from fedbucket.emulators.functions import start_functions
+from fedbucket.emulators.hosts.process import Process
+from fedbucket.emulators.placement import TIME_LIMIT, Cloud
+from fedbucket.emulators.run import in_environment
+from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import proposal_key
 from fedbucket.exchange.errors import RunStopped

@@ -24,6 +24,7 @@ _LIBRARIES: Mapping[str, Sequence[str]] = {
     "console": ("flask", "waitress", "scipy", *_REPORT, *_SECURE),
     "local": (*_CLIENT, *_REPORT, "filelock"),
     "encoders": (*_CLIENT, *_REPORT, "filelock", "transformers", "PIL"),
+    "emulators": ("gcp_storage_emulator", "functions_framework", "tomli_w", "moto", "scipy", *_REPORT, "filelock"),
 }
 """The packages that each optional extra of pyproject.toml installs, by import name."""
 

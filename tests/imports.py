@@ -27,7 +27,7 @@ LAYERS: Sequence[set[str]] = (
     {"runs"},
     {"operations"},
     {"cloud", "consortium", "local"},
-    {"console"},
+    {"console", "emulators"},
     {"__init__"},  # the public functions
     {"commands"},
     {"__main__"},
@@ -39,8 +39,6 @@ LAYERS: Sequence[set[str]] = (
 PLACES = {package: place for place, row in enumerate(LAYERS) for package in row}
 UNINSTALLED = {"emulation", "examples", "benchmarks", "tests"}
 HOUSE = {"fedbucket", *PLACES}
-# `run --emulators` imports them on demand, and only in a checkout.
-_EXCEPTIONS = {("fedbucket/commands/emulators.py", "emulation")}
 
 
 @dataclass(frozen=True)
@@ -147,9 +145,7 @@ def upward_imports() -> list[str]:
     return [
         str(found)
         for found in ours
-        if found.top != package_of(found.path)
-        and PLACES[found.top] >= PLACES[package_of(found.path)]
-        and (found.path, found.top) not in _EXCEPTIONS
+        if found.top != package_of(found.path) and PLACES[found.top] >= PLACES[package_of(found.path)]
     ]
 
 

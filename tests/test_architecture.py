@@ -37,7 +37,14 @@ from tests.imports import (
 
 # Rooms: an import of one of these belongs below one of those paths, and nowhere else.
 CLOUDS = {"google", "azure", "boto3", "botocore", "requests", "urllib3", "functions_framework", "cloudevents"}
-CLOUD_ROOMS = ("fedbucket/exchange/stores/", "gcp_function/", "azure_function/", "emulation/", "tests/")
+CLOUD_ROOMS = (
+    "fedbucket/exchange/stores/",
+    "gcp_function/",
+    "azure_function/",
+    "fedbucket/emulators/",
+    "emulation/",
+    "tests/",
+)
 TORCH = {"torch"}
 TORCH_ROOMS = (
     "fedbucket/learners/neural/",
@@ -368,6 +375,7 @@ ROLES: dict[str, tuple[str, ...]] = {
     "local": ("fedbucket.local", "fedbucket.runs", "fedbucket.models"),
     "encoders": ("fedbucket.learners.encoder.network",),
     "console": ("fedbucket.console",),
+    "emulators": ("fedbucket.emulators",),
     "lora": (),
     "mlflow": (),
     "pandas": (),

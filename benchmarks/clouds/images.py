@@ -22,12 +22,12 @@ import torch
 
 import emulation
 from benchmarks import require_modules
-from emulation.stores.buckets import make_bucket
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import Checkpoints, pace_of_function
 from fedbucket.client.data import fetch
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.commands import main as fedbucket
+from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange.errors import TrainingPaused
 from fedbucket.exchange.settings import read_client, read_federation
 from fedbucket.exchange.stores import Store, open_store

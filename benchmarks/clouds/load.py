@@ -24,9 +24,9 @@ import numpy as np
 from benchmarks.clouds.round import BUCKET, NAME, client_id, conditions, memory, settings, unpacked
 from benchmarks.printing import publish
 from emulation import DeliveryAttempt, Host, PubSub, Router, gcp_function, gcs
-from emulation.results import read_log
-from emulation.stores.buckets import make_bucket
 from fedbucket.aggregator import rounds
+from fedbucket.emulators.results import read_log
+from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange import keys
 from fedbucket.exchange.stores import Store, open_store
 from fedbucket.exchange.stores.memory import MemoryStore

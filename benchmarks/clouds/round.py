@@ -23,10 +23,10 @@ import numpy as np
 
 from benchmarks.printing import publish
 from emulation import PubSub, Router, gcp_function, gcs
-from emulation.results import read_log
-from emulation.stores.buckets import make_bucket
 from fedbucket.aggregator import rounds
 from fedbucket.cloud.packaging import package
+from fedbucket.emulators.results import read_log
+from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange import keys
 from fedbucket.exchange.settings import FederationSettings, validate
 from fedbucket.exchange.stores import Store, open_store

@@ -1,31 +1,25 @@
-"""`fedbucket run --emulators`: hand a run to the cloud emulators, which exist only in a source checkout."""
+"""`fedbucket run --emulators`."""
 
-from importlib import import_module
-from importlib.util import find_spec
+import json
+import sys
 from pathlib import Path
 
 import click
 
-_CHECKOUT = Path(__file__).resolve().parents[2]
+from fedbucket.commands.results import results_in_words
+from fedbucket.commands.terminal import plain_errors
 
 
 def run_on_emulators(
     federation: Path, parent: str, out: Path | None, init: Path | None, chaos: int | None, as_json: bool
 ) -> None:
-    """Do what `python -m emulation` does, and exit with its status."""
-    if not (_CHECKOUT / "pyproject.toml").is_file() or not (_CHECKOUT / "emulation").is_dir():
-        raise click.ClickException(
-            "--emulators needs a source checkout: the emulators are not in the installed package. Clone the "
-            "repository, run `make dev` in it, and use its .venv/bin/fedbucket."
-        )
-    install = f"Run `make dev` in {_CHECKOUT}, and use its .venv/bin/fedbucket."
-    spec = find_spec("emulation")
-    if spec is None or spec.origin is None or Path(spec.origin).resolve().parent != _CHECKOUT / "emulation":
-        raise click.ClickException(f"--emulators: the checkout's emulators are not installed. {install}")
-    try:
-        command = import_module("emulation.__main__").main
-    except ModuleNotFoundError as error:
-        raise click.ClickException(f"--emulators: {error.name} is not installed. {install}") from error
-    click.get_current_context().invoke(
-        command, federation=federation, parent=parent, out=out, init=init, chaos=chaos, as_json=as_json
-    )
+    """Run a federation across emulated clouds, print its results, and exit with its status."""
+    with plain_errors("emulators", "an emulated run cannot resume"):
+        from fedbucket.emulators.run import run_emulated  # imports the clouds' SDKs
+        from fedbucket.local.progress import log_beside_the_line
+
+        log_beside_the_line()
+        show = None if as_json else sys.stderr
+        folder, summary = run_emulated(federation, "azure" if parent == "azure" else "gcp", out, init, chaos, show)
+        click.echo(json.dumps(summary, indent=2) if as_json else results_in_words(folder, summary))
+        raise SystemExit(summary["exit_status"])

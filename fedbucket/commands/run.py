@@ -38,7 +38,7 @@ _CANNOT_RESUME = "its models were in memory and are lost, and a simulation canno
     type=click.Choice(["gcp", "azure"]),
     is_flag=False,
     flag_value="gcp",
-    help="Run across emulated clouds, with the parent in gcp (default) or azure. Needs a source checkout.",
+    help="Run across emulated clouds, with the parent in gcp (default) or azure.",
 )
 @click.option("--no-baselines", is_flag=True, help="Skip the local-only and pooled baselines.")
 @click.option(

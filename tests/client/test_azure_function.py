@@ -8,7 +8,7 @@ from queue import Queue
 import pytest
 
 from emulation import DeliveryAttempt, Router, StorageQueue, azure_function
-from emulation.events.calls import Caller, Request
+from fedbucket.emulators.events.calls import Caller, Request
 from tests.support.patience import PATIENCE
 
 ROOT = Path(__file__).parents[2]

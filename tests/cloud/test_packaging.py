@@ -14,12 +14,12 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from emulation.events.calls import Caller, Request
-from emulation.hosts.functions import azure_function, gcp_function
 from fedbucket.aggregator.rounds import start
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.cloud.packaging import package
 from fedbucket.commands import main
+from fedbucket.emulators.events.calls import Caller, Request
+from fedbucket.emulators.hosts.functions import azure_function, gcp_function
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.records import Withdrawal

@@ -749,8 +749,8 @@ def test_examples_outside_their_environment_say_how_to_install_them() -> None:
 def test_azurite_that_is_missing_is_named_with_the_folder_where_it_is_installed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("emulation.stores.processes.find_azurite", lambda: None)
-    with pytest.raises(FileNotFoundError, match=f"make azurite, in {ROOT} "):
+    monkeypatch.setattr("fedbucket.emulators.stores.processes.find_azurite", lambda: None)
+    with pytest.raises(FileNotFoundError, match=r"npm install --prefix \S+/fedbucket/azurite"):
         azure_emulator()
 
 

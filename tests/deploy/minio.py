@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from emulation.hosts.ports import free_port
+from fedbucket.emulators.hosts.ports import free_port
 from tests.support.patience import PATIENCE
 
 POLICIES = Path(__file__).parents[2] / "deploy" / "s3"

@@ -11,10 +11,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 import emulation
-from emulation import results
-from emulation.run import run_emulated
 from examples.masked import mask
 from fedbucket.commands import main
+from fedbucket.emulators import results
+from fedbucket.emulators.run import run_emulated
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import RunStopped
 from fedbucket.runs.folder import RunFolder

@@ -10,10 +10,10 @@ from zipfile import ZipFile
 import pytest
 
 import emulation
-from emulation.stores.buckets import make_bucket
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.cloud.packaging import package
+from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange import keys
 from fedbucket.exchange.stores import exists, open_store
 from fedbucket.learners.neural.local_training import initial_model

@@ -13,12 +13,12 @@ from zipfile import ZipFile
 import pytest
 
 import emulation
-from emulation.stores.buckets import make_bucket
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.studies.tasks import list_approvable_files
 from fedbucket.cloud.member_package import AZURE_PIP_OPTIONS
 from fedbucket.cloud.terraform_cards import check_client_card
 from fedbucket.cloud.terraform_root import Root
+from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange.consortium import read_members
 from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import SettingsError

@@ -9,8 +9,8 @@ from zipfile import ZipFile
 import numpy as np
 import pytest
 
-from emulation.stores.buckets import make_bucket
 from fedbucket.commands import COMMANDS
+from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange.weights import layout
 from tests.installation.conftest import ROOT, Installed
 from tests.support import emulators
@@ -70,8 +70,7 @@ def test_the_wheel_holds_fedbucket_alone(wheel: Path) -> None:
         names = content.namelist()
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {"fedbucket"}
     assert {"fedbucket/exchange/keys/__init__.py", "fedbucket/report/templates/report.html"} <= set(names)
-    suspect = {name for name in names if "emulat" in name or "test" in name.lower()}
-    assert suspect == {"fedbucket/commands/emulators.py", "fedbucket/local/common_test_set.py"}
+    assert {name for name in names if "test" in name.lower()} == {"fedbucket/local/common_test_set.py"}
 
 
 def test_without_an_extra_a_parent_has_all_that_folders_need(install: Install) -> None:

@@ -88,7 +88,7 @@ def test_a_function_zip_imports_its_handlers_from_its_own_files(cloud, side, ins
     assert done.stdout.startswith(str(tmp_path.resolve()))
 
 
-def test_an_installed_package_explains_that_the_emulators_need_a_checkout(install):
+def test_an_installed_package_explains_that_the_emulators_need_their_extra(install):
     base = install("")
     base.fedbucket("new", "emulated")
-    assert "needs a source checkout" in base.fedbucket("run", "emulated/federation.toml", "--emulators", fails=True)
+    assert "fedbucket[emulators]" in base.fedbucket("run", "emulated/federation.toml", "--emulators", fails=True)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from random import Random
 from typing import Any
 
-from emulation.stores.processes import Created
+from fedbucket.emulators.stores.processes import Created
 from tests.support.faulty import CUT, DELAYED, LOST, REFUSED, Fault, Faulty
 
 _FAULTS = (REFUSED, LOST, CUT, DELAYED, 503)

@@ -12,8 +12,8 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
-from emulation.placement import Cloud
 from fedbucket.aggregator import rounds
+from fedbucket.emulators.placement import Cloud
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import StoreUnavailable
 from fedbucket.exchange.public import newest_model

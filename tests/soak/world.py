@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from emulation import Emulator, Router, azure_emulator, gcs_emulator, s3_emulator
-from emulation.functions import Functions
-from emulation.hosts.process import Process
-from emulation.placement import Placement
-from emulation.stores.buckets import make_bucket
+from fedbucket.emulators.functions import Functions
+from fedbucket.emulators.hosts.process import Process
+from fedbucket.emulators.placement import Placement
+from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, ParentSettings
 from fedbucket.exchange.stores import open_store
 from tests.soak.disturbances import Disturbance, Victims

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from emulation.stores import gcs
-from emulation.stores.gcs_objects import Memory
+from fedbucket.emulators.stores import gcs
+from fedbucket.emulators.stores.gcs_objects import Memory
 
 
 class Sizeless(Memory):

@@ -11,12 +11,12 @@ import pytest
 pytest.importorskip("transformers")
 
 import emulation
-from emulation.stores.buckets import make_bucket
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import Checkpoints, Pace
 from fedbucket.client.data import with_any_names
 from fedbucket.client.input_checks import check_data
 from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import AccessDenied, StoreUnavailable, TaskError, TrainingPaused, VersionMismatch
 from fedbucket.exchange.settings import FederationSettings, read_client, read_federation, validate

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from emulation.hosts.ports import wait_for
+from fedbucket.emulators.hosts.ports import wait_for
 
 
 class Process:

@@ -9,14 +9,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
 
-import emulation
-from emulation import results
-from emulation.events.router import Router
-from emulation.functions import Functions
-from emulation.placement import Cloud, Placement
-from emulation.stores.buckets import make_bucket
-from emulation.watch import Watch
 from fedbucket.aggregator import rounds
+from fedbucket.emulators import results
+from fedbucket.emulators.events.router import Router
+from fedbucket.emulators.functions import Functions
+from fedbucket.emulators.placement import Cloud, Placement
+from fedbucket.emulators.stores import processes
+from fedbucket.emulators.stores.buckets import make_bucket
+from fedbucket.emulators.watch import Watch
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import RunStopped
 from fedbucket.exchange.public import participants
@@ -120,7 +120,7 @@ def _clouds(router: Router, watch: Watch) -> Iterator[Mapping[str, str]]:
 
     with ExitStack() as running:
         environment: dict[str, str] = {}
-        for cloud in (emulation.gcs(in_gcs), emulation.azure(in_azure), emulation.s3()):
+        for cloud in (processes.gcs(in_gcs), processes.azure(in_azure), processes.s3()):
             environment |= running.enter_context(cloud)
         running.enter_context(in_environment(environment))
         yield environment

@@ -1,4 +1,4 @@
-"""moto's S3, one request at a time: `python -m emulation.stores.s3 PORT`.
+"""moto's S3, one request at a time: `python -m fedbucket.emulators.stores.s3 PORT`.
 
 moto looks whether a key is taken and then puts, without a lock between the two; under hostile switching of threads two
 racers have won. So the lock is here. A request's body is read before it is taken: a slow sender holds nobody up.
@@ -14,7 +14,7 @@ from typing import Any
 from moto.moto_server.werkzeug_app import DomainDispatcherApplication, create_backend_app
 from werkzeug.serving import make_server
 
-from emulation.hosts.serving import serve
+from fedbucket.emulators.hosts.serving import serve
 
 _Application = Callable[[dict[str, Any], Any], Iterable[bytes]]
 

@@ -4,7 +4,6 @@ import base64
 import json
 import logging
 import os
-import shutil
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -13,13 +12,12 @@ from pathlib import Path
 from threading import Thread
 from typing import IO, Any
 
-from emulation.events.notifications import blob_created
-from emulation.hosts.ports import free_port
-from emulation.hosts.process import Process
+from fedbucket.emulators.azure_tools import find_azurite, format_azurite_command
+from fedbucket.emulators.events.notifications import blob_created
+from fedbucket.emulators.hosts.ports import free_port
+from fedbucket.emulators.hosts.process import Process
 
 ACCOUNT = "emulator"  # the storage account that Azurite plays
-_ROOT = Path(__file__).resolve().parents[2]
-_AZURITE = _ROOT / ".cache/azurite/node_modules/azurite/dist/src/blob/main.js"  # where `make azurite` puts it
 TELLING_AZURITE = Path(__file__).with_name("azurite.js")
 
 Created = Callable[[Mapping[str, Any]], None]
@@ -45,7 +43,7 @@ class Emulator(Process):
         tell: Callable[[str], None],
         more: Mapping[str, str] | None = None,
     ) -> None:
-        super().__init__(f"the emulator for {name}", command, more or {}, port, _ROOT)
+        super().__init__(f"the emulator for {name}", command, more or {}, port)
         self.environment = environment
         self._tell = tell
 
@@ -89,7 +87,7 @@ def azure_emulator(created: Created | None = None, folder: Path | None = None) -
         folder: where blobs are kept while it does not run; None keeps them in memory.
     """
     if (azurite := find_azurite()) is None:
-        raise FileNotFoundError(f"Azurite is not installed: make azurite, in {_ROOT} (it needs Node and npm)")
+        raise FileNotFoundError(f"Azurite is not installed: {format_azurite_command()}")
     port, key = free_port(), base64.b64encode(os.urandom(32)).decode()
 
     def tell(line: str) -> None:
@@ -99,7 +97,17 @@ def azure_emulator(created: Created | None = None, folder: Path | None = None) -
     # Both flags are required: the SDK speaks a newer version of the protocol, and telemetry wants the network.
     flags = ("--disableTelemetry", "--skipApiVersionCheck")
     kept = ("--inMemoryPersistence",) if folder is None else ("--location", str(folder.resolve()))
-    command = ["node", str(TELLING_AZURITE), str(azurite), "--blobPort", str(port), *flags, *kept]
+    command = [
+        "node",
+        str(TELLING_AZURITE),
+        str(azurite),
+        "--blobHost",
+        "127.0.0.1",
+        "--blobPort",
+        str(port),
+        *flags,
+        *kept,
+    ]
     endpoint = f"http://127.0.0.1:{port}/{ACCOUNT}"
     text = f"DefaultEndpointsProtocol=http;AccountName={ACCOUNT};AccountKey={key};BlobEndpoint={endpoint};"
     found = {"AZURE_STORAGE_CONNECTION_STRING": text}
@@ -127,14 +135,9 @@ def azure(created: Created | None = None) -> Iterator[Mapping[str, str]]:
         yield running.environment
 
 
-def find_azurite() -> Path | None:
-    """Return Azurite's blob service, if it and Node are there."""
-    return _AZURITE if shutil.which("node") and _AZURITE.is_file() else None
-
-
 def _ours(name: str, port: int, folder: Path | None = None) -> Sequence[str]:
     kept = [] if folder is None else [str(folder.resolve())]
-    return [sys.executable, "-m", f"emulation.stores.{name}", str(port), *kept]
+    return [sys.executable, "-P", "-m", f"fedbucket.emulators.stores.{name}", str(port), *kept]
 
 
 def _read(output: IO[bytes] | None, tell: Callable[[str], None]) -> None:

@@ -1,4 +1,4 @@
-"""gcp-storage-emulator with what it lacks of Cloud Storage: `python -m emulation.stores.gcs PORT [FOLDER]`.
+"""gcp-storage-emulator with what it lacks of Cloud Storage: `python -m fedbucket.emulators.stores.gcs PORT [FOLDER]`.
 
 The emulator ignores every precondition, serves one request at a time from a short queue, lists everything on one page
 and tells no generation with a download. This guard stands in front of its request handler: one lock over the check of
@@ -27,9 +27,9 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from gcp_storage_emulator.server import RequestHandler
 
-from emulation.hosts.serving import serve
-from emulation.stores.gcs_objects import Kept, Memory
-from emulation.stores.gcs_requests import (
+from fedbucket.emulators.hosts.serving import serve
+from fedbucket.emulators.stores.gcs_objects import Kept, Memory
+from fedbucket.emulators.stores.gcs_requests import (
     OBJECT,
     Target,
     answered,

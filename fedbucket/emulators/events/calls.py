@@ -9,7 +9,7 @@ from http.client import HTTPConnection, HTTPException
 from threading import Lock
 from typing import Any, Literal
 
-from emulation.hosts.functions import Host
+from fedbucket.emulators.hosts.functions import Host
 
 Failed = Literal["raised", "lost", "nobody"]
 """The function answered with an error; it was called and there was no answer; nobody listens on its port."""

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from emulation.hosts.ports import free_port
-from emulation.hosts.process import Process
+from fedbucket.emulators.hosts.ports import free_port
+from fedbucket.emulators.hosts.process import Process
 
 _HERE = Path(__file__).parent
 

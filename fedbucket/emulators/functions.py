@@ -10,12 +10,12 @@ from zipfile import ZipFile
 
 import tomli_w
 
-from emulation.events.router import Router
-from emulation.events.subscriptions import PubSub, StorageQueue
-from emulation.hosts.functions import azure_function, gcp_function, until_end_of_input
-from emulation.hosts.process import Process
-from emulation.placement import Cloud, Placement
 from fedbucket.cloud.packaging import package
+from fedbucket.emulators.events.router import Router
+from fedbucket.emulators.events.subscriptions import PubSub, StorageQueue
+from fedbucket.emulators.hosts.functions import azure_function, gcp_function, until_end_of_input
+from fedbucket.emulators.hosts.process import Process
+from fedbucket.emulators.placement import Cloud, Placement
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
 

@@ -6,7 +6,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from emulation.placement import Placement
+from fedbucket.emulators.placement import Placement
 from fedbucket.exchange import keys
 from fedbucket.exchange.public import newest_model
 from fedbucket.exchange.records import Finished

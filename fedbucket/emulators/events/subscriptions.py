@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Protocol
 
-from emulation.events.calls import Failed, Request
-from emulation.events.notifications import Notification, queue_message
-from emulation.hosts.functions import Host
+from fedbucket.emulators.events.calls import Failed, Request
+from fedbucket.emulators.events.notifications import Notification, queue_message
+from fedbucket.emulators.hosts.functions import Host
 
 SCALE = 1 / 200  # of a cloud's waits: Pub/Sub's first, 10 s, becomes 50 ms. Nobody shares this machine
 

@@ -18,10 +18,10 @@ from pathlib import Path
 from threading import Condition, Event, Thread
 from typing import Any, Literal
 
-from emulation.events.calls import Caller, Failed, Request
-from emulation.events.notifications import Notification, event_grid, object_finalized
-from emulation.events.subscriptions import Subscription
-from emulation.hosts.functions import Host
+from fedbucket.emulators.events.calls import Caller, Failed, Request
+from fedbucket.emulators.events.notifications import Notification, event_grid, object_finalized
+from fedbucket.emulators.events.subscriptions import Subscription
+from fedbucket.emulators.hosts.functions import Host
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.local.delivery import Chaos, Delivery, Queue
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from emulation import ACCOUNT
+from fedbucket.emulators.stores.processes import ACCOUNT
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, ParentSettings, validate
 from fedbucket.exchange.stores import is_key
