@@ -165,7 +165,8 @@ def record(parent: Parent, key: keys.Answer) -> None:
     try:
         model = open_model(parent.store, key.federation, key.round)
     except NotFound:
-        log.warning("%s: round %d has not opened", key, key.round)
+        expected = keys.Answer(key.federation, key.client, newest_model(parent.store, key.federation) or 0)
+        log.warning("%s: round %d has not opened; expected the key %s", key, key.round, expected)
         return
     if final_reason(model) is not None:
         return

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from fedbucket.aggregator.stray_uploads import describe_stray_uploads, find_stray_uploads
 from fedbucket.commands.naming import RUN, STUDY, NamingCommand
 from fedbucket.commands.terminal import plain_errors
 from fedbucket.consortium.member_access import open_member
@@ -43,9 +44,11 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
         settings = read_settings(store, name)
         assessed = read_assessment(store, settings, outcome.rounds) if outcome else {}
         assessed.pop("effects", None)
+        strays = [] if found.copied else find_stray_uploads(store, name)
         if as_json:
             own = {"own": asdict(read_own_part(Path(run), store, name))} if is_client_file(run) else {}
-            click.echo(json.dumps({"warning": warning} | asdict(found) | assessed | own, indent=2))
+            misnamed = {"misnamed_uploads": [asdict(stray) for stray in strays]}
+            click.echo(json.dumps({"warning": warning} | asdict(found) | assessed | own | misnamed, indent=2))
         else:
             is_fitted = outcome is not None and outcome.fitted
             promised = privacy_statement(settings) if settings.guarantee or settings.study or assessed else None
@@ -53,6 +56,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
                 "\n".join(
                     [
                         status_table(found),
+                        *(visible(f"warning: {line}") for line in describe_stray_uploads(strays)),
                         *describe_own_part(run, store, name),
                         *(() if outcome else _list_table_warnings(run, settings)),
                         *(describe_result(read_findings(settings, assessed, is_fitted)) if assessed else ()),

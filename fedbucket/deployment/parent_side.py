@@ -7,6 +7,7 @@ from functools import cache
 from fedbucket.aggregator import rounds
 from fedbucket.aggregator.doctor_probe import make_responder
 from fedbucket.aggregator.rounds import Parent
+from fedbucket.aggregator.stray_uploads import StrayLog
 from fedbucket.exchange.settings import ParentSettings, parent_from_environment
 from fedbucket.exchange.stores import Store, open_store
 from fedbucket.exchange.triggers.dispatch import Side
@@ -36,4 +37,5 @@ def side(environment: Mapping[str, str]) -> Side:
         handle=lambda event: rounds.handle(parent, event),
         sweep=lambda firing: rounds.sweep(parent, firing),
         responder=make_responder(parent, time.time, environment),
+        report_stray=StrayLog(parent.store).check_object,
     )

@@ -4,10 +4,12 @@ import logging
 import re
 import time
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from fedbucket.aggregator import inspection, rounds
 from fedbucket.aggregator.rounds import Parent
+from fedbucket.aggregator.stray_uploads import StrayLog
 from fedbucket.aggregator.studies import open_study
 from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import list_member_lists, list_studies
@@ -21,6 +23,7 @@ from fedbucket.operations.polling import Pacing
 log = logging.getLogger(__name__)
 
 _TRANSIENT = (StoreUnavailable, VersionMismatch, MemoryError, ConnectionError, TimeoutError)
+_SCAN_PAUSE, _SCAN_SHARE = 10.0, 0.01  # the fewest seconds between two scans, and their largest share of the time
 _INBOX_GROUP = re.compile(r"\b\d+ clients\b")  # in the message of the aggregator's groups of failed inboxes
 
 
@@ -51,6 +54,22 @@ class _PollCache:
         return len(self.is_consortium), dict(self.newest)
 
 
+class _StrayScan:
+    """Logs misnamed uploads, which no event reports here. That lists all updates, so it is not part of every poll."""
+
+    def __init__(self, store: Store) -> None:
+        self._log, self._due = StrayLog(store), time.monotonic()
+
+    def run_if_due(self, federations: Collection[str]) -> None:
+        start = time.monotonic()
+        if start < self._due:
+            return
+        for name in federations:
+            with suppress(FedbucketError, OSError):  # the poll has reported what cannot be read
+                self._log.check_folders(name)
+        self._due = start + max(_SCAN_PAUSE, (time.monotonic() - start) / _SCAN_SHARE)
+
+
 def run_parent(
     parent: Parent,
     *,
@@ -70,7 +89,7 @@ def run_parent(
     Raises:
         FedbucketError: every unfinished federation is blocked by an error that a retry cannot fix.
     """
-    cache, pacing = _PollCache(), Pacing(every)
+    cache, pacing, strays = _PollCache(), Pacing(every), _StrayScan(parent.store)
     while True:
         before = cache.progress
         try:
@@ -80,6 +99,7 @@ def run_parent(
             log.warning("%s; retrying at the next poll", error)
             is_clean = False
         else:
+            strays.run_if_due(unfinished)
             _report_failures(unfinished)
             is_clean = not any(unfinished.values())
             if is_done:

@@ -51,3 +51,4 @@ from fedbucket.exchange.keys.parsing import *  # noqa: F403
 from fedbucket.exchange.keys.patterns import *  # noqa: F403
 from fedbucket.exchange.keys.private_state import *  # noqa: F403
 from fedbucket.exchange.keys.probes import *  # noqa: F403
+from fedbucket.exchange.keys.strays import *  # noqa: F403

@@ -14,10 +14,11 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from copy import copy
 from functools import partial
 from io import FileIO
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Self
 from urllib.parse import unquote, urlsplit
 
 from fedbucket.exchange.errors import AccessDenied, AlreadyExists, NotFound, ObjectTooLarge, StoreError, VersionMismatch
@@ -46,6 +47,8 @@ class FileStore:
         root: the folder, which the first create makes.
         clock: the store's clock, in seconds since 1970. It stamps new files and gives `now`.
     """
+
+    _lists_any_name = False
 
     def __init__(self, root: Path, clock: Callable[[], float] = time.time) -> None:  # noqa: TID251 - the store's clock
         self.root = root.absolute()
@@ -97,6 +100,12 @@ class FileStore:
         finally:
             temporary.unlink(missing_ok=True)
 
+    def with_any_names(self) -> Self:
+        """Return a view that also lists files whose names are not keys."""
+        view = copy(self)
+        view._lists_any_name = True
+        return view
+
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         folder = self.root / check_prefix(prefix).rpartition("/")[0]
         for key in sorted(key for key in self._keys(folder) if key.startswith(prefix)):
@@ -125,7 +134,8 @@ class FileStore:
     def _keys(self, folder: Path) -> Iterator[str]:
         above = len(f"{self.root}/")
         for entry in self._entries(str(folder)):
-            if is_key(key := entry.path[above:]) and entry.is_file():
+            key = entry.path[above:]
+            if (self._lists_any_name or is_key(key)) and entry.is_file():
                 yield key
 
     def _entries(self, folder: str) -> "Iterator[os.DirEntry[str]]":

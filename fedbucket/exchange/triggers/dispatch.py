@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.exchange import keys
-from fedbucket.exchange.errors import InvalidDocument, InvalidEvent, InvalidTensorFile, TrainingPaused
+from fedbucket.exchange.errors import InvalidDocument, InvalidEvent, InvalidTensorFile, NotFound, TrainingPaused
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.exchange.triggers.logs import context
 from fedbucket.exchange.triggers.steps import Steps
@@ -41,6 +41,7 @@ class Side:
         sweep: repeats any step whose event was lost. It takes the id of the timer event.
         responder: answers the probes of `fedbucket doctor`; None to answer none.
         send_heartbeats: shows that a member's timer runs, before a probe or the sweep reads its data.
+        report_stray: logs an object's name if it is a misnamed upload, and returns whether it is.
     """
 
     client: str | None
@@ -49,6 +50,7 @@ class Side:
     sweep: Callable[[str], None]
     responder: "ProbeResponder | None" = None
     send_heartbeats: Callable[[], None] = lambda: None
+    report_stray: Callable[[str], bool] = lambda _: False
 
 
 def on_object(
@@ -63,7 +65,7 @@ def on_object(
         scheme: the URL scheme of the cloud's buckets, such as "gs".
         read: parses the payload.
         steps: returns the party's steps. It is called only for one of fedbucket's keys.
-        side: opens the party's stores. It is called only for an object that triggers a step or a probe.
+        side: opens the party's stores. It is called only for an object that triggers a step, a probe or a warning.
 
     Raises:
         TrainingPaused: not a failure. A redelivery or the timer must resume the training.
@@ -81,6 +83,8 @@ def on_object(
         elif (probe := keys.asked(event.key)) is not None:
             with _logged("probe", event=event.id, attempt=event.attempt):
                 _answer(f"{scheme}://{event.bucket}", probe, _opened(side))
+        elif keys.is_unknown_upload(event.key) and _is_ours(f"{scheme}://{event.bucket}", side()):
+            side().report_stray(event.key)
 
 
 def on_timer(side: Callable[[], Side]) -> None:
@@ -103,6 +107,9 @@ def _handle(bucket: str, event: ObjectCreated, side: Side) -> None:
         return
     try:
         side.handle(event)
+    except NotFound:
+        if not side.report_stray(event.key):  # an update to a study that does not exist can never be handled
+            raise
     except _PERMANENT_ERRORS as error:
         log.error("%s: acknowledged without a retry, because it can never be handled: %s", type(error).__name__, error)
 
