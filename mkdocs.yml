@@ -63,6 +63,7 @@ nav:
           - docs/how-to/publish.md
       - ML engineer:
           - docs/how-to/pytorch-task.md
+          - docs/how-to/own-training-loop.md
           - docs/how-to/other-frameworks.md
       - Coordinator:
           - docs/how-to/consortium.md

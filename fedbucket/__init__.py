@@ -13,13 +13,19 @@ from typing import TYPE_CHECKING, Any
 from fedbucket.aliases import install_aliases
 
 if TYPE_CHECKING:
+    from fedbucket.connection.connection import Connection
+    from fedbucket.exchange.errors import RoundClosed
     from fedbucket.models.table_model import TableModel
     from fedbucket.runs.loading import Source
     from fedbucket.runs.run import Run
 
 __version__ = "0.4.0"
-__all__ = ["Run", "TableModel", "load", "open", "run"]
-_CLASSES = {"Run": "fedbucket.runs.run:Run", "TableModel": "fedbucket.models.table_model:TableModel"}
+__all__ = ["RoundClosed", "Run", "TableModel", "connect", "load", "open", "run"]
+_CLASSES = {
+    "RoundClosed": "fedbucket.exchange.errors:RoundClosed",
+    "Run": "fedbucket.runs.run:Run",
+    "TableModel": "fedbucket.models.table_model:TableModel",
+}
 
 install_aliases()
 
@@ -96,6 +102,31 @@ def run(
     found = Run(str(folder.path), tasks=tasks)
     warn_of_ending(found)
     return found
+
+
+def connect(client: str | Path = "client.toml", study: str | None = None, *, quiet: bool = False) -> "Connection":
+    """Take part in a study with `trainer = "external"` from your own training loop.
+
+    Args:
+        client: the organisation's client.toml.
+        study: which one, if the client has agreed to several that have not ended.
+        quiet: print only warnings, and no progress, on standard error.
+
+    Raises:
+        FedbucketError: the settings are invalid, or the client has agreed to no such study.
+
+    Example:
+        with fedbucket.connect("client.toml") as client:
+            for round in client.rounds():
+                model.load_state_dict(round.state_dict())
+                train(model)
+                round.submit(model.state_dict())
+    """
+    from fedbucket.connection.connection import Connection
+    from fedbucket.extras import own_errors
+
+    with own_errors():
+        return Connection(Path(client), study, lambda line: None if quiet else print(line, file=sys.stderr))
 
 
 def open(run: str | Path, federation: str | None = None) -> "Run":  # noqa: A001 - always called as fedbucket.open

@@ -26,7 +26,7 @@ LAYERS: Sequence[set[str]] = (
     {"audit", "report", "scaffold", "gcp_function", "azure_function"},
     {"runs"},
     {"operations"},
-    {"cloud", "consortium", "local"},
+    {"cloud", "connection", "consortium", "local"},
     {"console", "emulators"},
     {"__init__"},  # the public functions
     {"commands"},

@@ -51,6 +51,7 @@ TORCH_ROOMS = (
     "fedbucket/learners/encoder/network.py",
     "fedbucket/learners/encoder/kind.py",  # sets the number of threads, on demand
     "fedbucket/learners/superseded/counting_task.py",
+    "fedbucket/connection/weights.py",  # returns a state dict, on demand
     "examples/",
     "benchmarks/",
     "tests/",

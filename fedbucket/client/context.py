@@ -65,6 +65,8 @@ class Client:
         study: the verified terms of a consortium's study, if the client acts for one (`client.studies`).
         known_entries: a cache of ledger entries to reuse.
         erasable_state: `state`, if the client may delete its working files there; None for functions and jobs.
+        has_external_weights: whether `learn` returns what a user's own code has trained. Only such a client makes the
+            releases of a federation with `trainer = "external"`, and it makes no others.
     """
 
     settings: ClientSettings
@@ -80,6 +82,7 @@ class Client:
     study: StudyTerms | None = None
     known_entries: Entries | None = None
     erasable_state: PrunableStore | None = None
+    has_external_weights: bool = False
 
     @cached_property
     def entries(self) -> Entries:

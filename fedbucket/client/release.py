@@ -72,6 +72,8 @@ def compute_release(
 ) -> tuple[keys.Release, bytes] | None:
     """Train, and store the release. Return None, without a charge, if the round closed during training.
 
+    A client that is not the federation's trainer only checks the budget, and returns a withdrawal or None.
+
     Args:
         table: the digest of a study's table, as it was checked before this call.
     """
@@ -87,6 +89,9 @@ def compute_release(
             if client.study is not None:
                 client.study.check_ledger()
             account.check(parent)  # before training, so that no work is wasted on an impossible release
+        if settings.is_external != client.has_external_weights:
+            return None
+        if account:
             is_first = _check_first_charge(client, settings, round_)
         model = _read_model(parent, settings.name, round_, model_sha256)
         if mechanism:

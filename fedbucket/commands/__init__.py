@@ -48,6 +48,8 @@ ROLES: Mapping[str, Mapping[str, str]] = {
         "withdraw": "withdraw",
         "keygen": "keygen",
         "client run": "client_run",
+        "client fetch": "client_fetch",
+        "client submit": "client_submit",
         "client job": "client_job",
         "client evaluate": "client_evaluate",
         "client personalize": "client_personalize",

@@ -105,6 +105,10 @@ def _check_client(
 ) -> tuple[dict[str, Any], list[str]]:
     own = read_client(client)
     settings = find_agreed_settings(client, own, federation)
+    if settings.is_external:
+        raise SettingsError(
+            settings.name, ['has trainer = "external": only your own code can check its data and model']
+        )
     own = select_named_table(own, table) if table else select_table(own, settings)
     with tempfile.TemporaryDirectory() as cache:
         if settings.table is not None:

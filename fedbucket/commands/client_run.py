@@ -24,6 +24,7 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.endings import FAILED
 from fedbucket.exchange.errors import FedbucketError, SettingsError
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, read_client
+from fedbucket.exchange.settings.external import EXTERNAL
 from fedbucket.exchange.visible import visible
 from fedbucket.extras import require_extra
 from fedbucket.learners.built_in import BUILT_IN, task_file
@@ -115,7 +116,8 @@ def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: P
     settings, folder = read_client(client), client.resolve().parent
     if not settings.agreement and not settings.consortium:
         raise SettingsError(str(client), ["agreement: expected at least one: a federation to take part in"])
-    if any(each.task not in BUILT_IN and task_needs_torch(folder / each.task) for each in settings.agreement):
+    tasks = {each.task for each in settings.agreement} - {*BUILT_IN, EXTERNAL}
+    if any(task_needs_torch(folder / task) for task in tasks):
         require_extra("client")
     study = _full_study_name(settings, until) if until else None
     own = deployed(settings, folder, data, str(client), is_function=False, environment=os.environ)

@@ -9,6 +9,7 @@ import click
 
 from fedbucket.commands.brief import echo_lines
 from fedbucket.commands.new_text import format_table_study, format_task_study
+from fedbucket.commands.new_weights import WEIGHT_OPTIONS, check_weight_options, create_from_weights
 from fedbucket.commands.request_options import NAMED_MODELS, REQUEST_CLASSES, RequestOptions
 from fedbucket.commands.sections import SectionedCommand
 from fedbucket.commands.terminal import TABLE, plain_errors
@@ -99,6 +100,7 @@ _SECTIONS = {
     **_KINDS.sections,
     "Wording of the results, which changes no number": _LABELS,
     "Your own training code, instead of --from": _WITHOUT_TABLES,
+    "Your own training loop, which submits finished weights": WEIGHT_OPTIONS,
 }
 _EXAMPLES = {"Try it on synthetic data": "fedbucket new trial"} | {
     purpose: f"fedbucket new study --from a.csv b.csv {options}"
@@ -137,6 +139,10 @@ def command(
     choice = _KINDS.choose(options, model)
     if epsilon is not None and (no_privacy or not math.isfinite(epsilon)):
         raise click.UsageError("expected either --epsilon with a number, or --no-privacy")
+    check_weight_options(click.get_current_context())
+    if options.get("weights") is not None:
+        create_from_weights(click.get_current_context())
+        return
     needs_tables = others or target or person or include or labels or units or noun or not choice.is_default
     if first is None and (needs_tables or (cards and (epsilon or no_privacy))):
         raise click.UsageError("expected tables behind --from: fedbucket new NAME --from a.csv b.csv")

@@ -235,7 +235,9 @@ def _find_init(settings: FederationSettings, federation: Path | None) -> Path | 
 
 
 def _model(settings: FederationSettings, task: Path | None, init: Path | None) -> bytes:
-    if task is not None or not kind_of(settings).has_model:
+    if task is not None and settings.is_external:
+        raise click.UsageError('--task: with trainer = "external", the clients run their own code: leave it out')
+    if task is not None or settings.is_external or not kind_of(settings).has_model:
         return starting.first_model(task, settings, init)
     if init is None:
         raise click.UsageError(_NO_MODEL)

@@ -52,6 +52,8 @@ class LocalChecks:
 
 def run_local_checks(member: Member, folder: Path, settings: FederationSettings) -> LocalChecks:
     """Run every check that precedes an approval; `folder` is that of the client.toml."""
+    if settings.is_external:  # fedbucket sees neither the code nor the data
+        return LocalChecks(None, "unchecked")
     task_path = None
     if not settings.uses_sums:
         with suppress(ConsentRefused):  # an approver's machine needs neither PyTorch nor the task

@@ -118,6 +118,8 @@ def _list_study_warnings(settings: FederationSettings) -> Iterator[Line]:
     if settings.study is not None and settings.study.task_sha256:
         digest = settings.study.task_sha256[:_DIGEST_DIGITS]
         yield Line("Custom code runs on our data.", f" Have it reviewed: SHA-256 {digest}…")
+    if settings.is_external:
+        yield Line("Each member runs its own code.", " Our script must answer every round, and use only this table.")
     if table is not None and table.per_site:
         yield Line("Every member will see our own figures.", " Results are per site.")
     if table is not None and table.is_regression and table.regression.site_effects:
@@ -186,7 +188,7 @@ def _describe_cost(review: Review, payment: Payment, guarantee: str) -> Line:
     balance = next((each for each in review.balances if each.dataset == payment.dataset), None)
     notes = (guarantee, *(_list_caveats(balance) if balance else ()))
     budget = "the budget"
-    if payment.is_other or len(review.balances) > 1:
+    if payment.is_other or len(review.balances) > 1 or review.settings.is_external:
         budget += f" of {balance.title if balance else repr(payment.dataset)}"
     if cost.share is None or cost.share_after is None:
         key = f"The total rises to ε = {format_spent(cost.after)}"
@@ -206,6 +208,8 @@ def _describe_fit(review: Review) -> Line:
     checks = review.checks
     assert checks is not None, "the caller has checked that"
     first = tuple(full_stop(sentence(shorten(finding, _LINE_WORDS))) for finding in checks.concerns[:1])
+    if review.settings.is_external:
+        return Line("Not checked:", " only our own code reads them.")
     if checks.data == "unfit":
         return Line("No.", notes=first, tone="warn")
     if checks.data == "unreadable":
@@ -226,6 +230,8 @@ def _list_own_warnings(review: Review) -> Iterator[Line]:
         yield Line("The member list is new", f" ({changes}).")
     if changed := describe_changes(review.table, settings.name):
         yield Line("", f"{changed}.")
+    if settings.is_external and review.is_deployed:
+        yield Line("Our functions do not train this study.", " Our script needs their identity to reach the buckets.")
     if review.needs_budget and guarantee is not None:
         yield Line("There is no budget for this study's unit", f" (one {guarantee.unit}, {guarantee.adjacency}).")
     if review.affordable_rounds is not None and review.approval is None:

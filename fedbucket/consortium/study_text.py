@@ -48,13 +48,16 @@ def _describe_model(settings: FederationSettings) -> Iterator[str]:
     yield f"{model}. Rounds: {settings.total_rounds}. Quorum: {quorum}."
     if digest:
         yield f"It runs the custom task with SHA-256 {digest}."
+    elif settings.is_external:
+        yield "Each member runs its own code, which the approval does not cover. No code is delivered."
     elif settings.study is not None or settings.uses_sums:  # a draft does not name its task
         yield "It is built in, and runs no custom code."
 
 
 def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str]:
     if (table := settings.table) is None:
-        yield "No schema is declared: the task's code decides what is read."
+        code = "each member's" if settings.is_external else "the task's"
+        yield f"No schema is declared: {code} code decides what is read."
         return
     names = [repr(name) if brief else f"{name!r} ({table.columns[name].kind})" for name in table.features]
     names += map(repr, table.embedded)
@@ -125,6 +128,8 @@ def _list_settings(settings: FederationSettings) -> Iterator[str]:
     content = settings.model_dump(mode="json", exclude={"name", "client", "study"}, exclude_none=True)
     for unused in _ONLY_FOR_TASKS if settings.uses_sums else ():
         content.pop(unused, None)
+    if settings.is_external:
+        del content["train"]
     columns = content.get("table", {}).pop("columns", {})
     sections = {name: section for name, section in content.items() if isinstance(section, dict)}
     yield _format_values({name: value for name, value in content.items() if name not in sections})

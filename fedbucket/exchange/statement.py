@@ -72,6 +72,11 @@ def _outside(settings: FederationSettings) -> Iterator[tuple[str, str]]:
         yield from _outside_table(settings.table, settings.guarantee, can_cost_both_totals(settings))
     else:
         yield "Declared example counts", "they are part of the public settings"
+    if settings.is_external:
+        yield (
+            "A script's own failure or silence",
+            "fedbucket does not run it, so its data can decide whether it submits",
+        )
     if settings.metrics.share == "open":
         yield "Metrics shared openly", "clients upload them without noise"
     yield from ALWAYS_OUTSIDE

@@ -28,6 +28,7 @@ KINDS: Mapping[str, str] = {
     "mlp": "neural.kind:NeuralKind",
     "pytorch task": "neural.kind:NeuralKind",
     "numpy task": "arrays.kind:ArrayKind",
+    "external": "external.kind:ExternalKind",
 }
 """The class of each value of `table.model` and of each kind of task. It is imported on first use."""
 
@@ -72,6 +73,8 @@ def kind_of(settings: FederationSettings, task: TaskCode | None = None) -> Model
     Args:
         task: the task that a client names. Without it, a custom task is known only as weights that are averaged.
     """
+    if settings.is_external:
+        return kind_named("external")(settings)
     if settings.table is not None and (settings.uses_sums or task is None):
         return kind_named(settings.table.model)(settings, task)
     return TaskKind(settings) if task is None else kind_of_task(task)(settings, task)

@@ -89,6 +89,8 @@ def run_federation(
     if not baselines:
         folder = replace(folder, local=folder.local.model_copy(update={"baselines": False}))
     settings = folder.settings
+    if settings.is_external:
+        folder.kind.load_task()  # raises, and names the commands that run such a federation
     if tasks is None:
         refuse_differing_copies({client: folder.task_path(client) for client in settings.roster})
     path = (out or Path("runs") / _name_run_folder(settings.name, changes or {})).resolve()

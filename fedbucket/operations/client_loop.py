@@ -33,6 +33,7 @@ from fedbucket.exchange.guarantee import if_masks_fail
 from fedbucket.exchange.public import is_stopped, newest_model, read_rejections, read_settings
 from fedbucket.exchange.records import Finished, Ticket
 from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.exchange.settings.external import EXTERNAL
 from fedbucket.exchange.stores import Store, exists
 from fedbucket.exchange.visible import visible
 from fedbucket.learners.kinds import kind_of
@@ -259,7 +260,7 @@ class Participation:
                 name,
                 _format_round(parent, name, update.round),
                 answer,
-                self._describe_spending(parent, name),
+                describe_spending(self._client, read_settings(parent, name)),
             )
         elif name not in self._idle_reported:
             self._report_idle_once(parent, name, newest)
@@ -301,6 +302,8 @@ class Participation:
                 self._client.state.url,
                 self._client.settings.id,
             )
+        elif agreed(self._client.settings, name).task == EXTERNAL:
+            log.info("%s: your own code trains it, with fedbucket.connect() or `fedbucket client submit`", name)
         else:
             return
         self._idle_reported.add(name)
@@ -342,18 +345,20 @@ class Participation:
             Ledger(self._client.state, self._client.settings.dataset).read()
             self._has_ledger = True
 
-    def _describe_spending(self, parent: Store, federation: str) -> str:
-        budget = self._client.settings.budget
-        if budget is None or read_settings(parent, federation).guarantee is None:
-            return ""
-        state, dataset = self._client.state, self._client.settings.dataset
-        chain = Ledger(state, dataset).chain()
-        events = events_of(chain.charges.values())
-        spent, spent_if_unmasked = epsilon(events, budget.delta), epsilon_without_masks(events, budget.delta)
-        terms = f"({budget.in_words}){if_masks_fail(spent_if_unmasked, budget.in_words)}"
-        caveats = [find_true_bound(state, chain, budget.delta), describe_without_dp(list_without_dp(state, dataset))]
-        total = f"; ε = {spent:.4g} of {budget.epsilon:g} is spent on {dataset!r} {terms}"
-        return "; ".join([total, *(str(caveat) for caveat in caveats if caveat)])
+
+def describe_spending(client: Client, settings: FederationSettings) -> str:
+    """Return what the ledger has spent, as the end of a log line; empty without differential privacy."""
+    budget = client.settings.budget
+    if budget is None or settings.guarantee is None:
+        return ""
+    state, dataset = client.state, client.settings.dataset
+    chain = Ledger(state, dataset).chain()
+    events = events_of(chain.charges.values())
+    spent, spent_if_unmasked = epsilon(events, budget.delta), epsilon_without_masks(events, budget.delta)
+    terms = f"({budget.in_words}){if_masks_fail(spent_if_unmasked, budget.in_words)}"
+    caveats = [find_true_bound(state, chain, budget.delta), describe_without_dp(list_without_dp(state, dataset))]
+    total = f"; ε = {spent:.4g} of {budget.epsilon:g} is spent on {dataset!r} {terms}"
+    return "; ".join([total, *(str(caveat) for caveat in caveats if caveat)])
 
 
 def _format_round(parent: Store, federation: str, round_: int) -> str:

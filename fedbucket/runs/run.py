@@ -165,6 +165,8 @@ class Run:
             predictions = run.model().predict(frame)
         """
         source: Source | Table | None = task or self._tasks
+        if source is None and self.summary["settings"].get("trainer"):
+            raise TaskError(f"{self.place} was trained by the clients' own code: load weights() into your model")
         if source is None and "task" not in self.summary and (table := self.summary["settings"].get("table")):
             source = validate(Table, table, self.place)
         if source is None:

@@ -46,7 +46,8 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
         noise_sd, bound = mechanism.noise_sd(dimension), mechanism.update_bound
         assert noise_sd is not None, "the guarantee says that its noise is known"
         assert bound is not None, "the guarantee says that its noise is known"
-        squares, total, signal = squares + (entry.examples * noise_sd) ** 2, total + entry.examples, bound
+        weight = 1 if getattr(settings.strategy, "weights", None) == "uniform" else entry.examples
+        squares, total, signal = squares + (weight * noise_sd) ** 2, total + weight, bound
     few = len(settings.client) / settings.asked
     return NoiseLevel(math.sqrt(few * dimension * squares) / total, signal)
 
@@ -62,6 +63,18 @@ def describe_noise(settings: FederationSettings, dimension: int) -> str | None:
         f"{found.noise:.2g} per round; a client's update has a norm of at most {found.signal:.2g}."
     )
     return message if _can_learn(settings, found) else f"{message} {_describe_excess_noise(settings, dimension)}"
+
+
+def describe_site_noise(settings: FederationSettings, dimension: int) -> str:
+    """Return how much noise the unit "client" needs in a federation that has it, and what needs less."""
+    level = estimate_noise_level(settings, dimension)
+    assert level is not None, "the mechanism of this unit knows its noise"
+    ratio = float(f"{level.noise / level.signal:.2g}")
+    return (
+        f"Hiding one whole site among {settings.asked} adds noise of about {level.noise / math.sqrt(dimension):.2g} to "
+        f"every weight in every round: {ratio:,g} times the norm of the largest update. A task protects single "
+        "examples with far less noise."
+    )
 
 
 def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[str]:

@@ -12,6 +12,7 @@ from fedbucket.exchange.documents import Document, find, sha256
 from fedbucket.exchange.errors import AlreadyExists, ConsentRefused, TaskError
 from fedbucket.exchange.kinds import find_kind
 from fedbucket.exchange.settings import FederationSettings, Sha256
+from fedbucket.exchange.settings.external import EXTERNAL
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.task_files import read_task_files
 
@@ -76,6 +77,8 @@ def runs_encoder(settings: FederationSettings) -> bool:
 
 def find_task(installed: Installed, settings: FederationSettings) -> str:
     """Return the task of a study as an agreement names it; raises ConsentRefused if it cannot run there."""
+    if settings.is_external:
+        return EXTERNAL
     digest = settings.study.task_sha256 if settings.study else None
     if digest is not None and digest not in installed.tasks:
         raise ConsentRefused(

@@ -35,6 +35,15 @@ class Unmasked(BaseKey):
 
 
 @dataclass(frozen=True, order=True)
+class Fetched(BaseKey):
+    """The global model that `fedbucket client fetch` has handed out for a round."""
+
+    pattern = "{federation}/fetched/{round:06d}.json"
+    federation: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
 class Attempt(BaseKey):
     """The `number`-th marker, from 0, that training for a round has started."""
 
@@ -106,6 +115,7 @@ PrivateStateKey = (
     Agreed
     | Release
     | Unmasked
+    | Fetched
     | Attempt
     | Checkpoint
     | Embeddings

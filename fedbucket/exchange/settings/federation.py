@@ -9,6 +9,7 @@ from pydantic import Field, PrivateAttr, model_validator
 
 from fedbucket.exchange.documents import Document, Message, sha256
 from fedbucket.exchange.keys import consortium_of
+from fedbucket.exchange.settings.external import EXTERNAL, list_external_conflicts
 from fedbucket.exchange.settings.fields import (
     Count,
     FederationName,
@@ -89,6 +90,8 @@ class FederationSettings(Message):
 
     name: FederationName
     rounds: Annotated[int, Field(ge=1, le=MAX_ROUNDS)]
+    trainer: Literal["external"] | None = Field(None, exclude_if=absent_unless_used)
+    """With "external", each client's own code trains and submits weights. None trains a task or a table model."""
     round: RoundSettings
     train: TrainSettings
     privacy: Privacy
@@ -123,6 +126,10 @@ class FederationSettings(Message):
                 f"{sample}"
             )
         yield from _study_conflicts(self)
+        conflicts = list(list_external_conflicts(self)) if self.is_external else []
+        if conflicts:
+            yield from conflicts
+            return
         if message := _person_conflict(self):
             yield message
             return
@@ -159,6 +166,11 @@ class FederationSettings(Message):
     def guarantee(self) -> Guarantee | None:
         """The federation's differential privacy guarantee; None without DP."""
         return self.privacy if isinstance(self.privacy, Guarantee) else None
+
+    @property
+    def is_external(self) -> bool:
+        """Whether the clients' own code trains, through `fedbucket.connect` or `fedbucket client submit`."""
+        return self.trainer == EXTERNAL
 
     @property
     def shares_noise(self) -> bool:
@@ -261,9 +273,10 @@ class FederationSettings(Message):
 
 
 def with_unused_training(content: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the content of a federation.toml, with a learning rate filled in if its table model does not read one."""
+    """Return the content of a federation.toml, with a learning rate filled in if its model does not read one."""
     table, train = content.get("table"), content.get("train", {})
-    if isinstance(table, dict) and isinstance(train, dict) and table.get("model") in SUM_MODELS:
+    uses_sums = isinstance(table, dict) and table.get("model") in SUM_MODELS
+    if isinstance(train, dict) and (uses_sums or content.get("trainer") == EXTERNAL):
         return {**content, "train": {"learning_rate": UNUSED_RATE} | train}
     return content
 
@@ -280,7 +293,7 @@ def _study_conflicts(settings: "FederationSettings") -> Iterator[str]:
         yield "client.key: the members of a consortium create their keys for each study: leave it out"
     if settings.uses_sums and settings.study.task_sha256:
         yield "study.task_sha256: this table model is built in and runs no task code: leave it out"
-    if settings.table is None and not settings.study.task_sha256:
+    if settings.table is None and not settings.study.task_sha256 and not settings.is_external:
         yield "study.task_sha256: is missing: a study without a [table] needs a task"
 
 

@@ -31,15 +31,7 @@ def given_weights(path: Path) -> dict[str, NDArray[Any]]:
         InvalidTensorFile: the file is of neither kind, or damaged, or nothing in it can be trained.
     """
     try:
-        data = path.read_bytes()
-        if data.startswith(_ONE_ARRAY):
-            raise InvalidTensorFile("this is one array without a name: save named arrays with numpy.savez")
-        if data.startswith(_OLD_CHECKPOINT):
-            raise InvalidTensorFile(f"this is a PyTorch checkpoint, which can hold code: {_CONVERT}")
-        if data.startswith(_ZIPS):
-            weights, metadata = _archived(data), {}
-        else:
-            weights, metadata = layout.load(data), dict(layout.layout_of(data).metadata)
+        weights, metadata = read_weight_file(path)
     except InvalidTensorFile as error:
         raise InvalidTensorFile(f"{path}: expected a safetensors file to start from: {error}") from error
     if PERSONALIZED in metadata:
@@ -53,11 +45,24 @@ def given_weights(path: Path) -> dict[str, NDArray[Any]]:
         kinds = {name: f"{each.dtype}{'' if each.size else ', empty'}" for name, each in sorted(weights.items())}
         held = ", ".join(f"{name} ({kind})" for name, kind in kinds.items()) or "no tensor at all"
         raise InvalidTensorFile(f"{path}: expected floating-point weights to train, got {held}")
+    return weights
+
+
+def read_weight_file(path: Path) -> tuple[dict[str, NDArray[Any]], dict[str, str]]:
+    """Return the tensors and the metadata of a safetensors or .npz file; raises InvalidTensorFile."""
+    data = path.read_bytes()
+    if data.startswith(_ONE_ARRAY):
+        raise InvalidTensorFile("this is one array without a name: save named arrays with numpy.savez")
+    if data.startswith(_OLD_CHECKPOINT):
+        raise InvalidTensorFile(f"this is a PyTorch checkpoint, which can hold code: {_CONVERT}")
+    if data.startswith(_ZIPS):
+        return _archived(data), {}
+    weights, metadata = layout.load(data), dict(layout.layout_of(data).metadata)
     if "federation" in metadata:  # a model of ours has all names, and a federation may be called "weight"
-        return weights
+        return weights, metadata
     # safetensors.torch.save_model leaves out all names of a tied weight but one, and notes them: left out → kept.
     aliases = {name: weights[kept] for name, kept in metadata.items() if kept in weights and name not in weights}
-    return weights | aliases
+    return weights | aliases, metadata
 
 
 def _archived(data: bytes) -> dict[str, NDArray[Any]]:

@@ -32,7 +32,7 @@ def describe_training(settings: FederationSettings) -> Iterator[str]:
     yield f"We trained {model} by {strategy}, in up to {count(settings.rounds, 'round')}{sample}."
     yield from _describe_server_optimizer(settings)
     yield _describe_local_training(settings)
-    if train.gradient_clip is not None:
+    if train.gradient_clip is not None and not settings.is_external:
         yield f"The gradient of each step was clipped to an L2 norm of {short(train.gradient_clip)}."
     if settings.round.max_update_norm is not None:
         yield f"Updates were limited to an L2 norm of {short(settings.round.max_update_norm)}."
@@ -57,6 +57,8 @@ def _describe_server_optimizer(settings: FederationSettings) -> Iterator[str]:
 
 
 def _describe_local_training(settings: FederationSettings) -> str:
+    if settings.is_external:
+        return "Each site trained with its own code, which the study did not record."
     train, probability = settings.train, getattr(settings.privacy, "sampling_probability", None)
     rate = f"a learning rate of {short(train.learning_rate)}"
     if probability is not None:

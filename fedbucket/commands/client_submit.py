@@ -1,0 +1,35 @@
+"""`fedbucket client submit`."""
+
+from pathlib import Path
+
+import click
+
+from fedbucket.commands.naming import STUDY
+from fedbucket.commands.terminal import FILE, plain_errors
+from fedbucket.connection.connection import Connection
+from fedbucket.connection.files import submit_file
+
+
+@click.command(name="submit")
+@click.argument("files", type=FILE, nargs=-1, required=True, metavar="[CLIENT] FILE")
+@STUDY
+def command(files: tuple[Path, ...], federation: str | None) -> None:
+    """Upload the weights that your own code has trained.
+
+    CLIENT is a client.toml, by default the one in this folder. FILE is a safetensors or .npz file with the trained
+    tensors of the model that `client fetch` wrote last. Its update is clipped, noised, charged and masked as agreed.
+    Integer tensors and the file's metadata are not sent.
+
+    A second submission to a round changes nothing. Exits with 1, without a charge, if the round has closed, or if FILE
+    does not fit the model or is left over from an earlier round.
+    """
+    *clients, weights = files
+    if len(clients) > 1 or weights.suffix == ".toml":
+        raise click.UsageError("expected one weight file, after the optional client.toml")
+    with plain_errors():
+        connection = Connection(clients[0] if clients else Path("client.toml"), federation, click.echo)
+        submit_file(connection, weights)
+        if connection.settings.secure_aggregation is not None:
+            click.echo(
+                "next: run `fedbucket client fetch`, also after the last round. It answers the request to unmask"
+            )

@@ -1,0 +1,62 @@
+"""Rounds by files. `fetch` records in private state which global model it handed out, and `submit` answers that one."""
+
+import time
+from pathlib import Path
+
+from fedbucket.connection.connection import Connection, Round
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import Document, sha256
+from fedbucket.exchange.errors import InvalidTensorFile, NotFound, RoundClosed
+from fedbucket.exchange.settings import Sha256
+from fedbucket.exchange.stores import ObjectInfo, put
+from fedbucket.learners.tasks.initial_weights import read_weight_file
+
+_CLOCK_SLACK = 2.0  # seconds; some stores and file systems keep only whole ones
+
+
+class FetchedModel(Document):
+    """In private state: the global model that `fedbucket client fetch` wrote for a round."""
+
+    federation: str
+    round: int
+    model_sha256: Sha256
+
+
+def fetch_to_file(connection: Connection, out: Path, timeout: float | None) -> Round | None:
+    """Write the global model of the next round and return that round, or write the final model and return None."""
+    round_ = next(connection.rounds(timeout), None)
+    if round_ is None:
+        connection.final_model().save(out)
+        return None
+    round_.save(out)
+    record = FetchedModel(federation=connection.study, round=round_.number, model_sha256=sha256(round_.content))
+    put(connection.state, str(keys.Fetched(connection.study, round_.number)), record.to_bytes())
+    return round_
+
+
+def submit_file(connection: Connection, path: Path) -> bool:
+    """Submit a safetensors or .npz file to the round that was fetched last. Returns and raises as `Round.submit`."""
+    records = list(connection.state.list(keys.Fetched.prefix(federation=connection.study)))
+    if not records:
+        raise NotFound(f"no round of {connection.study} was fetched: run `fedbucket client fetch`, and train its model")
+    fetched = FetchedModel.from_bytes(connection.state.read(records[-1].key), records[-1].key)
+    try:
+        weights, metadata = read_weight_file(path)
+    except InvalidTensorFile as error:
+        raise InvalidTensorFile(f"{path}: expected a safetensors or .npz file: {error}. Nothing was sent") from error
+    names_other_round = metadata.get("federation") == connection.study and metadata.get("round") not in (
+        None,
+        str(fetched.round),
+    )
+    if names_other_round or (len(records) > 1 and _is_older(path, records[-1])):
+        evidence = "its metadata name another round" if names_other_round else "it is older than the last fetch"
+        raise RoundClosed(
+            f"{path} is stale: {evidence}. Expected weights that were trained from global model {fetched.round}: "
+            "train the fetched model, and write the file again. Nothing was charged or sent"
+        )
+    return connection.submit(fetched.round, fetched.model_sha256, weights)
+
+
+def _is_older(path: Path, record: ObjectInfo) -> bool:
+    """Compare ages, so that the store's clock need not agree with this machine's."""
+    return time.time() - path.stat().st_mtime > record.age + _CLOCK_SLACK
