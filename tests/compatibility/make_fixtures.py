@@ -7,13 +7,17 @@ Each commit is installed into a temporary folder and run on this environment's l
 - `masked.zip`, where the commit has tables: a table federation with secure aggregation, killed in round 1;
 - `NAME-finished.zip`, `NAME-unfinished.zip`, for the commits in `TABLE_COMMITS` and instead of the above: each of
   `table_studies.STUDIES`;
-- `package.zip`, for the newest commit: its installed package, with which `test_mixed_versions` runs an old party;
+- `masked-dp-sgd.zip`, for a625a72c: DP-SGD with secure aggregation, killed in round 1;
+- `package.zip`, for the commits in `RELEASES`: the package, with which `test_mixed_versions` runs an old party;
 - `surface.json`: the public surface, and the digests of some settings files.
 
+Archives are compressed as a whole (`.zip.xz`), since they hold many similar files. Older ones are plain zip files.
 Data and keys are made up. Noise and keys come from the operating system, so the bytes differ each time.
 """
 
+import io
 import json
+import lzma
 import os
 import re
 import signal
@@ -21,9 +25,10 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+from contextlib import contextmanager
 from itertools import product
 from pathlib import Path
-from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
+from zipfile import ZipFile, ZipInfo
 
 import numpy as np
 import tomli_w
@@ -34,6 +39,7 @@ from tests.support.checkout import ROOT
 FIXTURES = Path(__file__).with_name("fixtures")
 TASK_COMMITS, TABLE_COMMITS = ("2dafca3", "857a6ba"), tuple(table_studies.STUDIES)
 COMMITS = TASK_COMMITS + TABLE_COMMITS
+RELEASES = {"0.2.0": "92789b4a", "0.3.0": "a625a72c"}
 CLIENTS = ("hospital-a", "hospital-b", "hospital-c")
 ROUNDS, EPSILON = 3, 4.0
 
@@ -50,6 +56,23 @@ def kill(event, arguments):
 
 sys.addaudithook(kill)
 """
+
+
+def open_fixture(name):
+    """Return the archive with this name, such as "92789b4a/package"."""
+    compressed = FIXTURES / f"{name}.zip.xz"
+    if compressed.exists():
+        return ZipFile(io.BytesIO(lzma.decompress(compressed.read_bytes())))
+    return ZipFile(FIXTURES / f"{name}.zip")
+
+
+@contextmanager
+def create_archive(path):
+    buffer = io.BytesIO()
+    with ZipFile(buffer, "w") as content:
+        yield content
+    path.with_suffix(".zip.xz").write_bytes(lzma.compress(buffer.getvalue()))
+    path.unlink(missing_ok=True)
 
 
 class Version:
@@ -148,6 +171,10 @@ def write_masked_study(old, folder):
         (folder / f"{client}.csv").write_text("dose,route,outcome\n" + "".join(rows))
     old.fedbucket(folder, "new", "study", "--from", *(f"{client}.csv" for client in CLIENTS))
     (study / "local.toml").write_text("baselines = false\n")
+    add_masking(old, study)
+
+
+def add_masking(old, study):
     settings = tomllib.loads((study / "federation.toml").read_text()) | {"rounds": ROUNDS, "secure_aggregation": {}}
     settings["round"]["quorum"] = len(CLIENTS)
     for entry in settings["client"]:
@@ -173,13 +200,13 @@ def record_run(old, folder, archive, interrupted):
 
 
 def write_archive(old, folder, archive):
-    with ZipFile(archive, "w") as content:
+    with create_archive(archive) as content:
         for path in sorted(folder.rglob("*")):
             name = path.relative_to(folder)
             disposable = path.suffix in (".html", ".pyc") or any(part.startswith(".") for part in name.parts)
             if path.is_file() and not disposable:
                 assert str(old.folder).encode() not in path.read_bytes(), f"{name} holds a path of this machine"
-                content.writestr(ZipInfo(name.as_posix()), path.read_bytes(), ZIP_DEFLATED)
+                content.writestr(ZipInfo(name.as_posix()), path.read_bytes())
 
 
 def record_table_study(old, folder, name, state, out):
@@ -190,7 +217,7 @@ def record_table_study(old, folder, name, state, out):
 
         save_encoder(folder / "encoder", "text")
     killed_in_round = table_studies.KILLED_IN_ROUND.get(name, 0)
-    interrupted = state == "unfinished" and name != "consortium"
+    interrupted = state == "unfinished" and name not in table_studies.CONSORTIUMS
     script = table_studies.__file__
     old.python(folder, script, "write", name, state, interrupted=interrupted, killed_in_round=killed_in_round)
     old.python(folder, script, "record", name, state)
@@ -199,10 +226,10 @@ def record_table_study(old, folder, name, state, out):
 
 
 def write_package(old, archive):
-    with ZipFile(archive, "w") as content:
+    with create_archive(archive) as content:
         for path in sorted((old.site / "fedbucket").rglob("*")):
             if path.is_file() and path.suffix not in (".pyc", ".tf"):
-                content.writestr(ZipInfo(path.relative_to(old.site).as_posix()), path.read_bytes(), ZIP_DEFLATED)
+                content.writestr(ZipInfo(path.relative_to(old.site).as_posix()), path.read_bytes())
 
 
 READERS = {
@@ -222,10 +249,28 @@ def make_fixtures(commit, folder):
             texts.append(record_table_study(old, folder / f"{name}-{state}", name, state, out))
     else:
         record_task_runs(old, folder, out, has_masking="fedbucket/keygen" in surface["commands"])
-    if commit == COMMITS[-1]:
+    if commit == "a625a72c":
+        record_masked_dp_sgd(old, folder / "masked-dp-sgd", out)
+        texts.append(build_prompted_settings())
+    if commit in RELEASES.values():
         write_package(old, out / "package.zip")
     surface["digests"] = dict(zip(old.digests(texts), texts, strict=True))
     (out / "surface.json").write_text(json.dumps(surface, indent=1) + "\n")
+
+
+def record_masked_dp_sgd(old, folder, out):
+    folder.mkdir()
+    write_study(old, folder, federation(DP_SGD))
+    add_masking(old, folder / "study")
+    record_run(old, folder, out / "masked-dp-sgd.zip", interrupted=True)
+
+
+def build_prompted_settings():
+    """Return the settings of a text study whose encoder has a prompt."""
+    with open_fixture("92789b4a/encoder-finished") as content:
+        settings = tomllib.loads(content.read("study/federation.toml").decode())
+    settings["table"]["encoder"]["prefix"] = "query: "
+    return tomli_w.dumps(settings)
 
 
 def record_task_runs(old, folder, out, has_masking):

@@ -9,8 +9,9 @@ import io
 import json
 import os
 import re
+import sqlite3
 import sys
-from contextlib import chdir
+from contextlib import chdir, closing
 from pathlib import Path
 
 import numpy as np
@@ -22,6 +23,8 @@ from fedbucket.commands import main
 SITES = ("a", "b", "c")
 GLM = ("--model", "glm", "--target", "outcome", "--input", "dose", "--input", "route")
 SURVIVAL = ("--time", "days", "--event", "outcome=ill", "--input", "dose", "--input", "route", "--group", "route")
+LINEAR = ("--model", "glm", "--family", "gaussian", "--target", "days", "--bounds", 0, 200, "--input", "dose")
+WORDING = ("--label", "dose=Daily dose", "--label", "route=Route", "--noun", "patient")
 # Per study: the options of `new`, and the round in which the unfinished run is killed.
 MODELS = {
     "additive": (("--target", "outcome"), 5),
@@ -33,15 +36,21 @@ MODELS = {
     "encoder": (("--target", "outcome", "--text", "note", "--encoder", "encoder"), 3),
     "validation": (("--event", "outcome=ill", "--validate", "score.toml"), 1),
     "validation-exact": (("--event", "outcome=ill", "--validate", "score.toml", "--no-privacy"), 1),
+    "glm-linear": ((*LINEAR, "--input", "route", "--main-input", "route", *WORDING), 5),
 }
 COUNTING = {
     "statistics": (("--by", "route"), 2),
     "statistics-exact": (("--by", "route"), 2),
     "counts": (("--counts", "--per-site"), 0),
+    "counts-without-outcome": (("--counts",), 0),
 }
 KILLED_IN_ROUND = {name: killed for name, (_, killed) in (MODELS | COUNTING).items()}
 FORMAT_3 = ("additive", "glm", "glm-exact", "survival", "survival-exact", "statistics", "consortium")
-STUDIES = {"d0f592f": FORMAT_3, "92789b4a": (*KILLED_IN_ROUND, "consortium")}
+FORMAT_4 = ("trees-exact", "encoder", "validation", "validation-exact", "statistics-exact", "counts")
+# "additive" is repeated for its secret hold-out, whose key differs between a local run and a consortium.
+FORMAT_5 = ("additive", "glm-linear", "counts-without-outcome", "named-table")
+STUDIES = {"d0f592f": FORMAT_3, "92789b4a": FORMAT_3 + FORMAT_4, "a625a72c": FORMAT_5}
+CONSORTIUMS = ("consortium", "named-table")
 SCORE = 'link = "logit"\nintercept = -2.6\n[coefficients]\ndose = 0.11\nroute = { oral = -0.8, injected = 0 }\n'
 NOTES = {"ill": "bleeding collapse acute fever", "well": "calm stable routine fine"}
 RUN = ("run", "study/federation.toml", "--out", "run", "--json")
@@ -50,8 +59,8 @@ LONGEST_APPROVAL = "3650d"  # after that, the unfinished consortium study must b
 HERE = "file:///STUDY"  # stands for the working directory in a member's client.toml
 
 
-def fedbucket(*words):
-    result = CliRunner().invoke(main, [str(word) for word in words], catch_exceptions=False)
+def fedbucket(*words, env=None):
+    result = CliRunner().invoke(main, [str(word) for word in words], env=env, catch_exceptions=False)
     assert result.exit_code == 0, f"{words}: {result.output}"
     return result.stdout
 
@@ -89,11 +98,14 @@ def write_draft(name):
         add_notes()
     elif name == "statistics-exact":
         options = (*options, "--no-privacy")
+    elif name == "counts-without-outcome":
+        options = ()
+        replace_in(Path("a.csv"), r"^(1\d,.*,)\w+$", r"\1")
     elif name.startswith("validation"):
         Path("score.toml").write_text(SCORE)
     fedbucket("new", "study", *options, "--from", *(f"{site}.csv" for site in SITES))
     Path("study/local.toml").write_text("baselines = false\n")
-    if name in ("additive", "consortium", "trees-exact", "encoder"):
+    if name in ("additive", "trees-exact", "encoder", *CONSORTIUMS):
         replace_in(Path("study/federation.toml"), r"^rounds = \d+", "rounds = 3")
     if name == "encoder":  # an absolute path that holds wherever the archive is unpacked
         replace_in(Path("study/federation.toml"), re.escape(str(Path.cwd())), "/proc/self/cwd")
@@ -106,7 +118,19 @@ def parent_url():
     return Path("parent").resolve().as_uri()
 
 
-def start_consortium_study():
+def offer_extract(site):
+    """Extract a member's rows from a database, and offer them as the table "visits"."""
+    header, *rows = csv.reader(Path(f"{site}.csv").read_text().splitlines())
+    with chdir(site):
+        with closing(sqlite3.connect(".site.db")) as database, database:
+            database.execute(f"CREATE TABLE visits ({', '.join(header)})")
+            database.executemany("INSERT INTO visits VALUES (?, ?, ?, ?)", rows)
+        Path("visits.sql").write_text("SELECT * FROM visits WHERE dose <> '5';\n")
+        fedbucket("extract", "visits.sql", env={"FEDBUCKET_DATABASE_URL": "sqlite:///.site.db"})
+        fedbucket("offer", "client.toml", "--table", "visits", "--data", "visits.parquet", "--yes")
+
+
+def start_consortium_study(name):
     fedbucket("invite", "study/federation.toml", "--parent", parent_url(), "--name", "grove")
     for site in SITES:
         Path(site).mkdir()
@@ -114,27 +138,39 @@ def start_consortium_study():
             fedbucket("join", "../grove.invitation.json", "--id", site, "--data", f"../{site}.csv", "--budget", 10)
     admitted = fedbucket("admit", *(f"{site}/{site}.card.json" for site in SITES), "--parent", parent_url())
     (fingerprint,) = re.findall(r"fingerprint: (\S+)", admitted)
-    fedbucket("start", "study/federation.toml", "--parent", parent_url(), "--purpose", "Who falls ill?")
+    if name == "consortium":
+        propose_and_approve(fingerprint)
+        return
+    for site in SITES:
+        offer_extract(site)
+    exact_count = ("--name", "count", "--counts", "--set", "privacy.mechanism=none")  # leaves a note beside the ledger
+    propose_and_approve(fingerprint, "--table", "visits", *exact_count)
+    advance_consortium("finished.json", study="count")
+    propose_and_approve(fingerprint, "--table", "visits")
+
+
+def propose_and_approve(fingerprint, *options):
+    fedbucket("start", "study/federation.toml", "--parent", parent_url(), "--purpose", "Who falls ill?", *options)
     for site in SITES:
         fedbucket(
             "approve", f"{site}/client.toml", "--yes", "--fingerprint", fingerprint, "--expires", LONGEST_APPROVAL
         )
 
 
-def advance_consortium(until):
+def advance_consortium(until, study="study"):
     """Let the parent and the members poll until the study has the object `until`. Members poll last."""
     for _ in range(60):
         fedbucket("parent", "run", parent_url(), "--once")
         for site in SITES:
             fedbucket("client", "run", f"{site}/client.toml", "--once")
-        if Path("parent/grove/public/study", until).exists():
+        if Path("parent/grove/public", study, until).exists():
             return
     raise AssertionError(f"the study never wrote {until}")
 
 
 def finish(name):
     """Run or resume a study, and return the JSON that the command prints."""
-    if name == "consortium":
+    if name in CONSORTIUMS:
         return advance_consortium("finished.json")
     return json.loads(fedbucket(*STATISTICS, *COUNTING[name][0]) if name in COUNTING else fedbucket(*RUN))
 
@@ -142,7 +178,7 @@ def finish(name):
 def read_state(name):
     """Return what `status`, `verify` and `privacy ledger` print."""
     where, client = ["run"], ["study/clients/a.toml", "--run", "run"]
-    if name == "consortium":
+    if name in CONSORTIUMS:
         where, client = [parent_url(), "--federation", "grove.study"], ["a/client.toml"]
     elif name in COUNTING:
         where = [next(Path("run").glob("study-counts-*/buckets/parent")).resolve().as_uri()]
@@ -158,7 +194,7 @@ def read_results(name):
         return {key: value for key, value in finish(name).items() if key in ("baseline", "columns", "error", "counts")}
     if name.startswith("validation"):
         return {"validation": finish(name)["validation"]}
-    model = "a/models/grove.study/model.safetensors" if name == "consortium" else "run"
+    model = "a/models/grove.study/model.safetensors" if name in CONSORTIUMS else "run"
     risks = ("--horizon", 60, "--client", "study/clients/a.toml") if name.startswith("survival") else ()
     rows = csv.DictReader(io.StringIO(fedbucket("predict", model, "new.csv", *risks)))
     results = {"predictions": [{column: number_or_text(cell) for column, cell in row.items()} for row in rows]}
@@ -184,8 +220,8 @@ def write(name, finished):
     """Write a study. An unfinished local run does not return: `make_fixtures` has it killed."""
     os.environ["XDG_STATE_HOME"] = str(Path(".state").resolve())
     write_draft(name)
-    if name == "consortium":
-        start_consortium_study()
+    if name in CONSORTIUMS:
+        start_consortium_study(name)
         advance_consortium("finished.json" if finished else "models/000006.safetensors")
     else:
         finish(name)

@@ -1,4 +1,4 @@
-"""Parties of the newest release and of this checkout share a consortium, with either one as the parent."""
+"""Parties of a release and of this checkout share a consortium, with either one as the parent."""
 
 import json
 import os
@@ -6,13 +6,13 @@ import re
 import subprocess
 import sys
 from contextlib import chdir, contextmanager
+from itertools import product
 from pathlib import Path
-from zipfile import ZipFile
 
 import pytest
 
 import fedbucket
-from tests.compatibility.make_fixtures import COMMITS, FIXTURES
+from tests.compatibility.make_fixtures import RELEASES, open_fixture
 from tests.compatibility.table_studies import GLM, SITES, replace_in, write_tables
 from tests.support.checkout import ROOT
 
@@ -38,7 +38,8 @@ def open_party(package, state):
 class MixedConsortium:
     """A parent and three members. Two members have the other version than the parent."""
 
-    def __init__(self, root, parent, other, released):
+    def __init__(self, root, parent, other, released, version):
+        self.version = version
         self.root, self.parent, self.released = root, parent, released
         self.url = (root / "parent").as_uri()
         self.members = dict(zip(SITES, (other, parent, other), strict=True))
@@ -83,19 +84,20 @@ class MixedConsortium:
         assert all(f'"{site}"' in cohort.read_text() for cohort in cohorts for site in SITES)
 
 
-@pytest.fixture(scope="module", params=["released parent", "current parent"])
+@pytest.fixture(scope="module", params=list(product(RELEASES, ["released parent", "current parent"])), ids=" ".join)
 def consortium(request, tmp_path_factory):
+    version, parent = request.param
     root = tmp_path_factory.mktemp("mixed").resolve()
-    with ZipFile(FIXTURES / COMMITS[-1] / "package.zip") as content:
+    with open_fixture(f"{RELEASES[version]}/package") as content:
         content.extractall(root / "released")
     with (
         open_party(root / "released", root / "state") as (released, released_version),
         open_party(ROOT, root / "state") as (current, current_version),
     ):
         assert current_version == fedbucket.__version__
-        assert released_version != current_version
-        parties = (released, current) if request.param == "released parent" else (current, released)
-        yield MixedConsortium(root, *parties, released)
+        assert released_version == version
+        parties = (released, current) if parent == "released parent" else (current, released)
+        yield MixedConsortium(root, *parties, released, version)
 
 
 def test_a_private_masked_model_is_fitted_and_every_member_predicts_the_same(consortium):
@@ -129,16 +131,20 @@ def test_both_versions_read_the_same_baseline_table(consortium):
     assert first["columns"] == second["columns"]
 
 
-def test_the_release_ignores_heartbeats_and_stated_versions(consortium):
+def test_the_release_works_beside_heartbeats_and_stated_versions(consortium):
     """The studies above have run beside these objects. Here the release's remaining readers meet them."""
     consortium.run_study("beside", "pilot/federation.toml", "--statistics")
     is_current_parent = consortium.parent is not consortium.released
     bucket = consortium.root / "parent/grove"
     senders = {path.parts[-3] for path in bucket.rglob("_heartbeats/*")}
     current = {site for site, member in consortium.members.items() if member is not consortium.released}
-    assert senders == current | ({"public"} if is_current_parent else set())
     stated = [json.loads(path.read_text())["version"] for path in bucket.glob("public/beside/version.json")]
-    assert stated == ["0.2.0"] * is_current_parent
+    if consortium.version == "0.2.0":  # it writes neither
+        assert senders == current | ({"public"} if is_current_parent else set())
+        assert stated == ["0.2.0"] * is_current_parent
+    else:
+        assert senders == {*SITES, "public"}
+        assert stated in (["0.2.0"], [consortium.version])
     where = ("--parent", consortium.url, "--study", "grove.beside")
     consortium.released(consortium.root, "studies", consortium.url)
     consortium.released(consortium.root, "prune", *where, "--keep", 1, "--yes")
@@ -148,8 +154,27 @@ def test_the_release_ignores_heartbeats_and_stated_versions(consortium):
     assert {path.parts[-3] for path in bucket.rglob("_heartbeats/*")} == senders
 
 
-def test_a_newer_study_is_proposed_to_members_of_the_release_only_after_a_confirmation(consortium):
-    """This comes last: the release's `approve` fails once its consortium has a study that it cannot read."""
+def test_a_study_of_0_3_0_runs_with_that_release_and_needs_a_confirmation_with_an_earlier_one(consortium):
+    """This comes last: `approve` of 0.2.0 fails once its consortium has a study that it cannot read."""
+    if consortium.version == "0.2.0":
+        assert_confirmation_is_needed(consortium)
+    else:
+        assert_named_table_is_counted(consortium)
+
+
+def assert_named_table_is_counted(consortium):
+    for site, member in consortium.members.items():
+        lines = (consortium.root / f"{site}.csv").read_text().splitlines(keepends=True)
+        (consortium.root / site / "visits.csv").write_text("".join(lines[:201]))
+        member(consortium.root / site, "offer", "client.toml", "--table", "visits", "--data", "visits.csv", "--yes")
+    exact = ("--set", "privacy.mechanism=none")
+    consortium.run_study("visits", "pilot/federation.toml", "--table", "visits", "--counts", *exact)
+    consortium.assert_complete("visits")
+    for party in set(consortium.members.values()):
+        assert "600 rows" in party(consortium.root, "statistics", "--parent", consortium.url, "--study", "grove.visits")
+
+
+def assert_confirmation_is_needed(consortium):
     (current,) = {consortium.parent, *consortium.members.values()} - {consortium.released}
     consortium.run_study("before", "pilot/federation.toml", "--statistics")
     start = ("start", "--parent", consortium.url, "--from", "before", "--name", "newer", "--set", "table.noun=patient")

@@ -1,4 +1,4 @@
-"""The version that a study needs follows from its settings, and the newest release agrees with it."""
+"""The version that a study needs follows from its settings, and each release agrees with it."""
 
 import json
 import os
@@ -7,7 +7,6 @@ import sys
 from collections import ChainMap
 from itertools import combinations_with_replacement
 from pathlib import Path
-from zipfile import ZipFile
 
 import pytest
 
@@ -15,11 +14,10 @@ import fedbucket
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import FederationSettings, validate
 from fedbucket.exchange.settings.releases import CONSTRAINTS, parse_version, read_schemas, required_version
-from tests.compatibility.make_fixtures import COMMITS, FIXTURES
+from tests.compatibility.make_fixtures import RELEASES, open_fixture
 from tests.support.member_folders import PRIVACY
 from tests.support.member_folders import TABLE as TODAYS_TABLE
 
-NEWEST = "0.2.0"
 TABLE = {name: value for name, value in TODAYS_TABLE.items() if name != "holdout"}
 READER = """
 import json, sys
@@ -44,10 +42,15 @@ BASE = {
 LABELLED = TABLE["columns"] | {"smoker": TABLE["columns"]["smoker"] | {"label": "Smokes"}}
 
 
+@pytest.fixture(scope="module", params=read_schemas())
+def version(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def released(tmp_path_factory):
+def released(version, tmp_path_factory):
     folder = tmp_path_factory.mktemp("released")
-    with ZipFile(FIXTURES / COMMITS[-1] / "package.zip") as content:
+    with open_fixture(f"{RELEASES[version]}/package") as content:
         content.extractall(folder)
     return folder
 
@@ -117,8 +120,8 @@ def test_every_keyword_of_the_schemas_is_evaluated():
 
 
 @pytest.mark.lengthy
-def test_the_newest_release_has_its_schema_and_this_version_is_later(released):
-    version = run_released(released, "-c", "import fedbucket; print(fedbucket.__version__)").strip()
+def test_a_release_has_its_schema_and_this_version_is_later(released, version):
+    assert version == run_released(released, "-c", "import fedbucket; print(fedbucket.__version__)").strip()
     assert json.loads(run_released(released, Path(__file__).with_name("released_schema.py"))) == read_schemas()[version]
     assert parse_version(fedbucket.__version__) > parse_version(version)
 
@@ -159,14 +162,19 @@ def list_combinations():
             continue
 
 
+@pytest.fixture(scope="module")
+def combinations():
+    return list({each.to_bytes(): each for each in list_combinations()}.values())
+
+
 @pytest.mark.lengthy
-def test_the_release_reads_exactly_the_settings_that_need_no_later_version(released):
+def test_the_release_reads_exactly_the_settings_that_need_no_later_version(released, version, combinations):
     """If this fails, a rule between settings was relaxed: add it to `RELAXED_RULES`."""
-    combinations = list(list_combinations())
     assert {each.privacy.mechanism for each in combinations} >= {"none", "dp-sgd", "ornstein-uhlenbeck"}
     texts = [each.to_bytes().decode() for each in combinations]
     verdicts = run_released(released, "-c", READER, given=json.dumps(texts)).split()
-    assert set(verdicts) == {"True", "False"}
+    assert "True" in verdicts
+    assert "False" in verdicts or version == list(RELEASES)[-1]
     for settings, text, verdict in zip(combinations, texts, verdicts, strict=True):
-        is_old_enough = parse_version(required_version(settings)) <= parse_version(NEWEST)
+        is_old_enough = parse_version(required_version(settings)) <= parse_version(version)
         assert str(is_old_enough) == verdict, text

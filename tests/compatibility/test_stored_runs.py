@@ -5,26 +5,25 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from zipfile import ZipFile
 
 import pytest
 from click.testing import CliRunner
 
 import fedbucket
 from fedbucket.commands import main
-from tests.compatibility.make_fixtures import CLIENTS, EPSILON, FIXTURES, READERS, ROUNDS, TASK_COMMITS
+from tests.compatibility.make_fixtures import CLIENTS, EPSILON, READERS, ROUNDS, TASK_COMMITS, open_fixture
 from tests.support.patience import PATIENCE
 
 FINISHED = [f"{commit}/finished" for commit in TASK_COMMITS]
 NOISED = [f"{commit}/{name}" for commit in TASK_COMMITS for name in ("interrupted", "interrupted-dp-sgd")]
-INTERRUPTED = [*NOISED, "857a6ba/masked"]
+INTERRUPTED = [*NOISED, "a625a72c/masked-dp-sgd", "857a6ba/masked"]
 BUCKET = Path("run/buckets/parent/study")
 
 
 @pytest.fixture
 def stored(request, tmp_path, monkeypatch):
     """Unpack a fixture into the working directory."""
-    with ZipFile(FIXTURES / f"{request.param}.zip") as content:
+    with open_fixture(request.param) as content:
         content.extractall(tmp_path)
     for key in tmp_path.glob("study/clients/*.key"):
         key.chmod(0o600)

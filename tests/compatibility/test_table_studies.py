@@ -2,11 +2,10 @@
 
 import json
 from pathlib import Path
-from zipfile import ZipFile
 
 import pytest
 
-from tests.compatibility.make_fixtures import FIXTURES
+from tests.compatibility.make_fixtures import open_fixture
 from tests.compatibility.table_studies import HERE, STUDIES, finish, read_results, read_state, relocate_members
 from tests.compatibility.test_stored_runs import field_names
 
@@ -28,7 +27,7 @@ def unpack(commit, name, tmp_path, monkeypatch):
         pytest.importorskip("transformers")
 
     def unpack(state):
-        with ZipFile(FIXTURES / commit / f"{name}-{state}.zip") as content:
+        with open_fixture(f"{commit}/{name}-{state}") as content:
             content.extractall()
         for path in [*Path().glob("*/private"), *Path().glob("*/private/**/*")]:
             path.chmod(0o700 if path.is_dir() else 0o600)
@@ -111,7 +110,7 @@ def test_an_unfinished_study_resumes_and_ends_like_the_finished_one(commit, name
     lasting = {path: content for path, content in before.items() if "/checkpoints/" not in str(path)}
     assert lasting.items() <= stored_objects().items()
 
-    with ZipFile(FIXTURES / commit / f"{name}-finished.zip") as content:
+    with open_fixture(f"{commit}/{name}-finished") as content:
         finished = json.loads(content.read("printed.json"))
     state, results = read_state(name), read_results(name)
     assert_same_state(state, finished)

@@ -17,11 +17,11 @@ from fedbucket.commands.results import MOST_LINES, results_in_words
 from fedbucket.report.serving import page_server, render_recorded
 from fedbucket.runs.folder import RunFolder
 from fedbucket.runs.lookup import recorded
-from tests.compatibility.make_fixtures import FIXTURES
-from tests.compatibility.table_studies import COUNTING, STUDIES
+from tests.compatibility.make_fixtures import open_fixture
+from tests.compatibility.table_studies import CONSORTIUMS, COUNTING, STUDIES
 from tests.support.member_folders import run
 
-ALL = [(commit, name) for commit, names in STUDIES.items() for name in names if name != "consortium"]
+ALL = [(commit, name) for commit, names in STUDIES.items() for name in names if name not in CONSORTIUMS]
 ANSWERS = {
     "additive": r"predicts outcome = well with an AUC of 0\.\d\d \(95 % CI 0\.\d\d to 0\.\d\d\) on about \d+ held-out",
     "glm-exact": r"For outcome = well, 2 of 2 adjusted odds ratios have a 95 % CI that excludes 1",
@@ -42,7 +42,7 @@ def unpack(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def unpack(name, commit="92789b4a", state="finished"):
-        with ZipFile(FIXTURES / commit / f"{name}-{state}.zip") as content:
+        with open_fixture(f"{commit}/{name}-{state}") as content:
             content.extractall()
         return str(next(Path("run").glob("study-counts-*"))) if name in COUNTING else "run"
 

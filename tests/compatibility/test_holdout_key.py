@@ -1,0 +1,30 @@
+"""A study keeps its secret hold-out across an upgrade, because a second split could cost a row both totals."""
+
+import pytest
+
+from fedbucket.client.holdout_key import public_holdout_key
+from tests.compatibility.make_fixtures import open_fixture
+from tests.compatibility.test_required_version import run_released
+from tests.support.checkout import ROOT
+
+PRINT_KEYS = """
+from pathlib import Path
+from fedbucket.client.holdout_key import derive_holdout_key, public_holdout_key
+from fedbucket.exchange.settings import FederationSettings, read_client
+client = Path("a/client.toml")
+client.write_text(client.read_text().replace("file:///STUDY", Path.cwd().as_uri()))
+settings = FederationSettings.from_bytes(Path("parent/grove/public/study/federation.json").read_bytes(), "")
+print(derive_holdout_key(settings, read_client(client)).hex(), public_holdout_key("a").hex())
+"""
+
+
+@pytest.mark.lengthy
+def test_a_member_derives_the_same_keys_as_the_release_that_started_the_study(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with open_fixture("a625a72c/package") as package, open_fixture("a625a72c/named-table-unfinished") as study:
+        package.extractall("released")
+        study.extractall()
+    (tmp_path / "a/private").chmod(0o700)
+    secret, public = run_released(tmp_path / "released", "-c", PRINT_KEYS).split()
+    assert secret != public == public_holdout_key("a").hex()
+    assert run_released(ROOT, "-c", PRINT_KEYS).split() == [secret, public]
