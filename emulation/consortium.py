@@ -32,7 +32,7 @@ from fedbucket.emulators.events.router import Router
 from fedbucket.emulators.functions import start_functions
 from fedbucket.emulators.hosts.process import Process
 from fedbucket.emulators.placement import TIME_LIMIT, Cloud
-from fedbucket.emulators.run import in_environment
+from fedbucket.emulators.storage import in_environment
 from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import proposal_key

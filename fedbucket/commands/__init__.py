@@ -17,6 +17,7 @@ ROLES: Mapping[str, Mapping[str, str]] = {
         "settings": "settings",
         "statistics": "statistics",
         "run": "run",
+        "emulate": "emulate",
         "bridge flower": "bridge_flower",
     },
     "Use the results": {

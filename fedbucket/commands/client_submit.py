@@ -30,6 +30,4 @@ def command(files: tuple[Path, ...], federation: str | None) -> None:
         connection = Connection(clients[0] if clients else Path("client.toml"), federation, click.echo)
         submit_file(connection, weights)
         if connection.settings.secure_aggregation is not None:
-            click.echo(
-                "next: run `fedbucket client fetch`, also after the last round. It answers the request to unmask"
-            )
+            click.echo("next: `fedbucket client fetch` helps to unmask the sum, so run it also after the last round")

@@ -28,10 +28,11 @@ from fedbucket.exchange.public import newest_model, read_rejections, read_settin
 from fedbucket.exchange.records import Finished
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import ANY_SIZE, Store, exists
+from fedbucket.exchange.stores.urls import EMULATED_BUCKET
 from fedbucket.exchange.visible import visible
 from fedbucket.exchange.weights import layout
 from fedbucket.operations.client_loop import describe_spending
-from fedbucket.operations.polling import Pacing, WatchedFile
+from fedbucket.operations.polling import SHORTEST_PAUSE, Pacing, WatchedFile
 
 log = logging.getLogger(__name__)
 
@@ -200,7 +201,8 @@ class Connection:
     def _attempts(self, awaited: str, timeout: float | None) -> Iterator[None]:
         """Yield at once, and then after each pause, until the time is up."""
         end = time.monotonic() + (float("inf") if timeout is None else timeout)
-        pacing, is_first = Pacing(), True
+        is_free = self._parent.url.endswith(f"/{EMULATED_BUCKET}")  # a real cloud bills every request
+        pacing, is_first = Pacing(SHORTEST_PAUSE if is_free else None), True
         yield
         while time.monotonic() < end:
             if is_first:

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from zipfile import ZipFile
 
 import tomli_w
@@ -18,11 +19,12 @@ from fedbucket.emulators.hosts.process import Process
 from fedbucket.emulators.placement import Cloud, Placement
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
+from fedbucket.learners.built_in import BUILT_IN
 
 _QUEUE = "objects"
-_TIMER = 5.0  # seconds between two firings; minutes in a cloud, where a sweep costs money and nobody looks on
-_EVERY = "1"  # seconds, of the client on its own hardware, which has no other way to learn of a new model
-_ONE_THREAD = {"OMP_NUM_THREADS": "1"}  # of torch, as in a run in one process: sums are then added in the same order
+_TIMER = 5.0  # seconds between two firings; a real cloud uses minutes, because each sweep costs money
+_EVERY = "1"  # seconds between the polls of the client on its own hardware
+_ONE_THREAD = {"OMP_NUM_THREADS": "1"}  # as in a local run, so that torch adds its sums in the same order
 _PARENTS = 2  # instances of the parent's function in Google Cloud: they race, as they do there
 
 
@@ -30,7 +32,7 @@ class Functions:
     """All functions of a federation, started and subscribed.
 
     Args:
-        environment: how they find the storage of the clouds.
+        environment: the variables that lead them to the storage emulators.
         folder: where the packages are unpacked.
         logs: a folder for their logs.
         timer: seconds between two firings of each timer.
@@ -58,7 +60,7 @@ class Functions:
 
     @contextmanager
     def running(self, published: FederationSettings) -> Iterator[None]:
-        """Have all functions run, those of the clients by the settings that the parent publishes."""
+        """Run all functions within the context. The clients pin the `published` settings."""
         with ExitStack() as running:
             with ThreadPoolExecutor(os.cpu_count()) as starting:
                 for _ in starting.map(lambda start: start(running), self._parties(published)):
@@ -66,46 +68,51 @@ class Functions:
             yield
 
     def _parties(self, published: FederationSettings) -> Iterator[Callable[[ExitStack], None]]:
-        """Yield, for the parent and each client, what starts it."""
-        parent = {"FEDBUCKET_PARENT": _toml(self._placement.parent_settings())}
+        """Yield the function that starts each party."""
+        parent = {"FEDBUCKET_PARENT": format_toml(self._placement.parent_settings())}
         yield partial(self._start, "parent", self._placement.parent, self._placement.parent_bucket, parent)
         for client, place in self._placement.places.items():
             own = self._placement.client_settings(client, published)
             if place == "own hardware" or own.inbox is None:
                 yield partial(self._start_own, client, own)
             else:
-                variables = {"FEDBUCKET_CLIENT": _toml(own), **self._placement.secrets(client)}
+                variables = {"FEDBUCKET_CLIENT": format_toml(own), **self._placement.secrets(client)}
                 yield partial(self._start, client, place, own.inbox, variables)
 
-    def _start(self, who: str, cloud: Cloud, bucket: str, variables: Mapping[str, str], running: ExitStack) -> None:
-        """Start a party's functions and have its bucket and its timer wake them."""
-        source = self._unpacked(cloud, who)
-        environment = {**self._environment, **variables}
-        log, instances = self._logs / f"{who}.log", _PARENTS if who == "parent" else 1
-        self.processes[who] = start_functions(
+    def _start(self, party: str, cloud: Cloud, bucket: str, variables: Mapping[str, str], running: ExitStack) -> None:
+        """Start a party's functions with its bucket and its timer as their triggers."""
+        source = self._unpack(cloud, party)
+        scratch = running.enter_context(TemporaryDirectory(prefix="fedbucket-"))  # holds a copy of a client's data
+        environment = {**self._environment, **variables, "HF_HOME": _find_model_cache()}
+        environment |= {"TMPDIR": scratch, "XDG_RUNTIME_DIR": scratch}  # gunicorn puts a socket into the second
+        log, instances = self._logs / f"{party}.log", _PARENTS if party == "parent" else 1
+        self.processes[party] = start_functions(
             source, cloud, bucket, environment, log, self._router, self._timer, running, instances
         )
 
-    def _unpacked(self, cloud: Cloud, who: str) -> Path:
+    def _unpack(self, cloud: Cloud, party: str) -> Path:
         """Return the folder of a function: its package, unpacked."""
-        side = "parent" if who == "parent" else "client"
+        side = "parent" if party == "parent" else "client"
         tables = self._placement.federation.settings.uses_sums
-        tasks = [] if side == "parent" or tables else [self._placement.task(who)]
-        zips = package(cloud, self._folder / "zips" / who, tasks, tables=tables)
+        tasks = [] if side == "parent" or tables else [self._placement.task(party)]
+        zips = package(cloud, self._folder / "zips" / party, tasks, tables=tables)
         with ZipFile(next(path for path in zips if path.stem.endswith(side))) as content:
-            content.extractall(self._folder / who)
-        return self._folder / who
+            content.extractall(self._folder / party)
+        return self._folder / party
 
     def _start_own(self, client: str, settings: ClientSettings, running: ExitStack) -> None:
-        """Start a client on its own hardware: a process that looks for new models."""
+        """Start a client on its own hardware: a process that polls for new models."""
         folder = self._folder / client
         folder.mkdir(parents=True)
-        (folder / "client.toml").write_text(_toml(settings), encoding="utf-8")
-        task = self._placement.task(client)
-        (folder / task.name).write_bytes(task.read_bytes())
+        (agreement,) = settings.agreement
+        if agreement.task not in BUILT_IN:
+            in_place = agreement.model_copy(update={"task": str(self._placement.task(client))})
+            settings = settings.model_copy(update={"agreement": (in_place,)})
+        (folder / "client.toml").write_text(format_toml(settings), encoding="utf-8")
         program = ("fedbucket", "client", "run", str(folder / "client.toml"), "--every", _EVERY)
         log = self._logs / f"{client}.log"
-        environment = {**self._environment, **self._placement.secrets(client)}
+        scratch = running.enter_context(TemporaryDirectory(prefix="fedbucket-"))
+        environment = {**self._environment, **self._placement.secrets(client), "TMPDIR": scratch}
         process = Process(client, until_end_of_input(*program), environment, log=log)
         self.processes[client] = [running.enter_context(process)]
 
@@ -136,5 +143,12 @@ def start_functions(
     return [host]
 
 
-def _toml(settings: Document) -> str:
+def _find_model_cache() -> str:
+    """Return the user's cache of pretrained models, which a function would otherwise download again."""
+    default = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "huggingface")
+    return os.environ.get("HF_HOME", str(default))
+
+
+def format_toml(settings: Document) -> str:
+    """Return settings as the text of their file."""
     return tomli_w.dumps(settings.model_dump(mode="json", exclude_none=True))

@@ -1,4 +1,4 @@
-"""What an emulated run leaves: a copy of its buckets as they stood, and from the functions' own log what they did."""
+"""Save an emulated run: a copy of its buckets, and the steps that the functions have logged."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -19,19 +19,19 @@ _BUFFER = 8 * 2**20  # bytes
 
 
 def keep(placement: Placement, run: RunFolder) -> None:
-    """Copy the buckets to where a run on one machine has them, for every command that reads a run."""
-    _copy(open_store(placement.parent_bucket), run.parent)
+    """Copy the buckets into the layout of a local run, which every command can read."""
+    copy_objects(open_store(placement.parent_bucket), run.parent)
     for client in placement.places:
-        _copy(open_store(placement.state(client)), run.state(client))
+        copy_objects(open_store(placement.state(client)), run.state(client))
         if (inbox := placement.inbox(client)) is not None:
-            _copy(open_store(inbox), run.inbox(client))
+            copy_objects(open_store(inbox), run.inbox(client))
 
 
 def write_rounds(federation: FederationFolder, run: RunFolder, pool: Executor, began: float) -> None:
     """Write rounds.jsonl, from the buckets that were kept and from the functions' log.
 
     Args:
-        began: when the run began, in seconds since 1970.
+        began: the start of the run, in seconds since 1970.
     """
     settings = federation.settings
     journal = Journal(run.rounds, run.parent, settings, began)
@@ -49,7 +49,7 @@ def seconds_to_model(created: Mapping[str, float], federation: str) -> list[floa
     """Return for each round the seconds from its last update to the model made of it.
 
     Args:
-        created: when the parent bucket told of each key, in seconds since any time.
+        created: the creation time of each key of the parent bucket, in seconds on any clock.
     """
     last: dict[int, float] = {}
     for name, when in created.items():
@@ -67,14 +67,14 @@ def final_model(run: RunFolder) -> str:
 
 
 def read_log(logs: Path) -> Iterator[dict[str, Any]]:
-    """Yield the objects of JSON in the logs of a folder; the last one may be torn, for the functions are killed."""
+    """Yield the JSON records in a folder's logs, except one that a killed function left incomplete."""
     for path in sorted(logs.glob("*.log")):
         for text in path.read_text(encoding="utf-8", errors="replace").splitlines():
-            yield from _objects(text)
+            yield from parse_log_line(text)
 
 
-def _objects(text: str) -> Iterator[dict[str, Any]]:
-    """Yield those of one line: processes that share a log write an object and its end of line one after the other."""
+def parse_log_line(text: str) -> Iterator[dict[str, Any]]:
+    """Yield the JSON records in one line. Processes that share a log can write several into the same line."""
     while text.startswith("{"):
         try:
             found, end = json.JSONDecoder().raw_decode(text)
@@ -84,9 +84,13 @@ def _objects(text: str) -> Iterator[dict[str, Any]]:
         text = text[end:]
 
 
-def _copy(source: Store, target: Store) -> None:
+def copy_objects(source: Store, target: Store) -> None:
+    """Copy the objects that `target` lacks, except misnamed uploads, whose names may not suit a folder."""
+    present = {info.key for info in target.list("")}
     buffer = memoryview(bytearray(_BUFFER))
     for info in source.list(""):
+        if info.key in present or keys.is_unknown_upload(info.key):
+            continue
         with target.writer(info.key, info.size) as out:
             for offset in range(0, info.size, _BUFFER):
                 part = buffer[: min(_BUFFER, info.size - offset)]

@@ -127,7 +127,7 @@ def _build_summary(
         "pooled_accuracy": pooled,
         "ratio": accuracy / mean_alone if accuracy is not None and mean_alone else None,
         **scores,
-        "privacy": privacy_of(settings) | _read_ledgers(federation, run),
+        "privacy": privacy_of(settings) | read_ledgers(federation, run),
         "metrics_shared": settings.metrics.share,
         "declared_examples": {entry.id: entry.examples for entry in settings.client},
         "seconds": seconds,
@@ -160,7 +160,7 @@ def _measure_seconds(rounds: Sequence[Mapping[str, Any]]) -> float:
     return round(max(span[3] for span in spans) - min(span[2] for span in spans), 1) if spans else 0.0
 
 
-def _read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]:
+def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]:
     """Return what each client has spent, from its private ledger, which only a local run can read."""
     if federation.settings.guarantee is None:
         return {}

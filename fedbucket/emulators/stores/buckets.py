@@ -1,20 +1,21 @@
-"""Making a bucket: what an organisation does once, by hand or by Terraform, and never a function."""
+"""Create a bucket, as Terraform does in a real cloud. Only the SDK of that bucket's cloud is imported."""
 
 import os
-
-import boto3
-from azure.storage.blob import BlobServiceClient
-
-from fedbucket.exchange.stores import gcs
 
 
 def make_bucket(url: str) -> None:
     """Make the bucket at `url` in the emulator that this process's environment names."""
     scheme, _, name = url.partition("://")
     if scheme == "gs":
+        from fedbucket.exchange.stores import gcs
+
         gcs.connect().create_bucket(name, project="emulator")
     elif scheme == "s3":
+        import boto3
+
         boto3.client("s3").create_bucket(Bucket=name)
     else:
+        from azure.storage.blob import BlobServiceClient
+
         account = BlobServiceClient.from_connection_string(os.environ["AZURE_STORAGE_CONNECTION_STRING"])
         account.create_container(name.partition("/")[2])

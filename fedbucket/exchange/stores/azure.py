@@ -42,6 +42,7 @@ from fedbucket.exchange.stores.parts import PART, Ranged, Upload
 from fedbucket.exchange.stores.retries import CONNECT, READ, Fault, date_of
 from fedbucket.exchange.stores.spool import Spool
 from fedbucket.exchange.stores.transport import stream_uploads
+from fedbucket.exchange.stores.urls import EMULATED_BUCKET, describe_missing_emulator
 
 PUT_BLOB_LIMIT = 5000 * 2**20  # bytes: the most that Azure accepts in one Put Blob
 _ONLY_NEW: dict[str, Any] = {"match_condition": MatchConditions.IfMissing}
@@ -58,6 +59,9 @@ _CLIENT: dict[str, Any] = {
 def open_url(url: str, bucket: str, prefix: str, identity: GoogleInAzure | None) -> "AzureStore":
     """Return the container at `url`."""
     account, _, container = bucket.partition("/")
+    connection = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "")  # noqa: TID251 - read as the SDKs do
+    if container == EMULATED_BUCKET and f"AccountName={account};" not in connection:
+        raise StoreError(describe_missing_emulator(url))
     return AzureStore(account, container, prefix, identity)
 
 

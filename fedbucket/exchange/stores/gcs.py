@@ -24,6 +24,7 @@ from fedbucket.exchange.stores.cloud import CloudStore, Entry, Page, Protection
 from fedbucket.exchange.stores.parts import PART, Ranged, Upload
 from fedbucket.exchange.stores.retries import CONNECT, READ, REMEDIES, Fault, date_of
 from fedbucket.exchange.stores.transport import stream_uploads
+from fedbucket.exchange.stores.urls import EMULATED_BUCKET, describe_missing_emulator
 
 _ONCE: dict[str, Any] = {"retry": None, "timeout": (CONNECT, READ)}
 _DROPPED = (HTTPError, OSError, TransportError, DataCorruption)
@@ -34,6 +35,8 @@ _FIELDS = "items(name,size,generation,timeCreated),prefixes,nextPageToken"
 
 def open_url(url: str, bucket: str, prefix: str, identity: AzureInGoogle | None) -> "GcsStore":
     """Return the bucket at `url`."""
+    if bucket == EMULATED_BUCKET and not _emulator():
+        raise StoreError(describe_missing_emulator(url))
     return GcsStore(bucket, prefix, identity)
 
 

@@ -8,6 +8,9 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
+EMULATED_BUCKET = "fedbucket-emulator"
+"""The parent bucket of `fedbucket emulate`. It is never opened in a real cloud, where a stranger could own it."""
+
 
 @dataclass(frozen=True)
 class Scheme:
@@ -98,3 +101,11 @@ def extra_of(library: str) -> str | None:
     """Return the extra that installs the library with this module; None if no store needs it."""
     top = library.partition(".")[0]
     return next((scheme.extra for scheme in SCHEMES if scheme.library == top), None)
+
+
+def describe_missing_emulator(url: str) -> str:
+    """Return the error message for `EMULATED_BUCKET` in an environment that names no emulator."""
+    return (
+        f"{url} exists only in a local emulator, and this environment names none: set the variables that `fedbucket "
+        "emulate` has printed, with `. runs/NAME/environment.sh`"
+    )

@@ -1,0 +1,88 @@
+"""One site's own PyTorch loop. Replace `build_model` and `read_rows`, whose rows are synthetic.
+
+python train.py initial.npz                                write the initial weights
+python train.py client.toml                                take part
+torchrun --nproc-per-node 2 train.py client.toml           the same on two processes, of which rank 0 submits
+"""
+
+import sys
+import tomllib
+import zlib
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import distributed, nn
+
+import fedbucket
+
+Rows = tuple[torch.Tensor, torch.Tensor]
+
+
+def build_model() -> nn.Module:
+    return nn.Sequential(nn.Linear(2, 16), nn.ReLU(), nn.Linear(16, 2))
+
+
+def read_rows(site: str) -> Rows:
+    """Return points, and whether each lies outside a circle. Every site sees another region."""
+    generator = torch.Generator().manual_seed(zlib.crc32(site.encode()))
+    inputs = torch.randn(400, 2, generator=generator) + 0.5 * torch.randn(2, generator=generator)
+    return inputs, (inputs.norm(dim=1) > 1.2).long()
+
+
+def train(model: nn.Module, rows: Rows) -> None:
+    inputs, labels = rows
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
+    for _ in range(50):
+        optimizer.zero_grad()
+        nn.CrossEntropyLoss()(model(inputs), labels).backward()
+        optimizer.step()
+
+
+def broadcast(model: nn.Module, has_round: bool = False) -> bool:
+    """Give all ranks the weights of rank 0, and return whether rank 0 has a round to train."""
+    flag = torch.tensor(int(has_round))
+    if distributed.is_initialized():
+        for tensor in (flag, *model.state_dict().values()):
+            distributed.broadcast(tensor, src=0)
+    return bool(flag)
+
+
+def take_part(settings: Path, rank: int, ranks: int) -> None:
+    inputs, labels = read_rows(tomllib.loads(settings.read_text(encoding="utf-8"))["id"])
+    shard = inputs[rank::ranks], labels[rank::ranks]
+    model = build_model()
+    parallel = nn.parallel.DistributedDataParallel(model) if ranks > 1 else model
+    if rank > 0:
+        while broadcast(model):
+            train(parallel, shard)
+        return
+    with fedbucket.connect(settings) as client:
+        for round_ in client.rounds():
+            model.load_state_dict(round_.state_dict())
+            broadcast(model, has_round=True)
+            train(parallel, shard)
+            round_.submit(model.state_dict())
+        broadcast(model, has_round=False)
+        model.load_state_dict(client.final_model().state_dict())
+    inputs, labels = read_rows("test")
+    print(f"accuracy on other points: {(model(inputs).argmax(1) == labels).float().mean():.2f}")
+
+
+def main(path: Path) -> None:
+    if path.suffix == ".npz":
+        torch.manual_seed(0)
+        arrays: dict[str, Any] = {name: tensor.numpy() for name, tensor in build_model().state_dict().items()}
+        np.savez(path, **arrays)
+    elif distributed.is_torchelastic_launched():
+        distributed.init_process_group("gloo", timeout=timedelta(days=14))  # the ranks also wait for other sites
+        take_part(path, distributed.get_rank(), distributed.get_world_size())
+        distributed.destroy_process_group()
+    else:
+        take_part(path, rank=0, ranks=1)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
