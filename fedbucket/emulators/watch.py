@@ -1,4 +1,4 @@
-"""What the buckets tell of while an emulated federation runs."""
+"""Follow the parent bucket of an emulated federation, for its progress line and its timings."""
 
 import time
 from collections import defaultdict
@@ -11,15 +11,15 @@ from fedbucket.local.progress import Progress
 
 
 class Watch:
-    """Sees each object of the parent bucket when it is created, from any thread.
+    """Records each object of the parent bucket when it is created, from any thread.
 
     Args:
         bucket: the parent bucket, as events name it.
-        progress: is told how far the run has come.
-        asked: a round → the clients that it asks.
+        progress: shows how far the run has come.
+        asked: returns the clients that a round asks.
 
     Attributes:
-        created: by key, when the object was created, in seconds since any time.
+        created: by key, when the object was created, in seconds on a monotonic clock.
     """
 
     def __init__(self, bucket: str, progress: Progress, asked: Callable[[int], Sequence[str]]) -> None:
@@ -31,7 +31,7 @@ class Watch:
         self._changed = Condition()
 
     def saw(self, event: ObjectCreated) -> None:
-        """Take notice of an object."""
+        """Record a new object."""
         if event.bucket != self._bucket:
             return
         with self._changed:
@@ -40,7 +40,7 @@ class Watch:
             self._changed.notify_all()
 
     def wait_for(self, key: str, patience: float) -> bool:
-        """Wait until `key` was created; return False if for `patience` seconds nothing at all was."""
+        """Wait until `key` was created; return False if no object is created for `patience` seconds."""
         with self._changed:
             while key not in self.created:
                 if not self._changed.wait(patience):

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from fedbucket.emulators.hosts.functions import Host
 
 Failed = Literal["raised", "lost", "nobody"]
-"""The function answered with an error; it was called and there was no answer; nobody listens on its port."""
+"""How a call failed: with an error status, without a response, or because no host listens on the port."""
 
 
 @dataclass(frozen=True)
@@ -26,11 +26,11 @@ class Request:
 
 
 class Caller:
-    """Calls from any number of threads, which can all be broken off."""
+    """Makes calls from any number of threads, and can abort all of them."""
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._over = False
+        self._is_aborted = False
         self._open: set[socket.socket] = set()
 
     def post(self, host: Host, request: Request) -> tuple[int, Failed | None]:
@@ -47,9 +47,9 @@ class Caller:
             return 0, "lost"
 
     def break_off(self) -> None:
-        """Have whoever waits for an answer get none, now and ever after."""
+        """Abort all open calls, and every later one."""
         with self._lock:
-            self._over = True
+            self._is_aborted = True
             for connection in self._open:
                 _shut(connection)
 
@@ -60,7 +60,7 @@ class Caller:
         opened: socket.socket = connection.sock
         with self._lock:
             self._open.add(opened)
-            if self._over:
+            if self._is_aborted:
                 _shut(opened)
         try:
             yield connection
@@ -71,5 +71,5 @@ class Caller:
 
 
 def _shut(connection: socket.socket) -> None:
-    with suppress(OSError):  # its answer has just been read, or its host is gone: nobody waits on it any more
+    with suppress(OSError):  # the call has just ended, or its host is gone
         connection.shutdown(socket.SHUT_RDWR)

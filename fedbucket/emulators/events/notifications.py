@@ -1,4 +1,4 @@
-"""What the clouds say of a new object, from what their emulators say of it."""
+"""Build each cloud's notification of a new object from its emulator's record."""
 
 import base64
 import json
@@ -17,19 +17,19 @@ _TOPIC = (
     "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/emulator"
     "/providers/Microsoft.Storage/storageAccounts/"
 )
-_MESSAGE_LIFE = timedelta(days=7)  # the queue service's own
-_LEASE = timedelta(minutes=10)  # for which Azure's host takes a message out of a queue's sight
+_MESSAGE_LIFE = timedelta(days=7)  # the queue service's default
+_LEASE = timedelta(minutes=10)  # how long Azure's host hides a message that it has fetched
 _sequence = count(1)
 
 
 @dataclass(frozen=True)
 class Notification:
-    """What is sent to a function.
+    """The request that announces a new object to a function.
 
     Attributes:
         headers: of an HTTP request.
         body: its content, to be written as JSON.
-        created: what they say was created.
+        created: the object that it announces.
     """
 
     headers: Mapping[str, str]
@@ -38,7 +38,7 @@ class Notification:
 
 
 def object_finalized(resource: Mapping[str, Any]) -> Notification:
-    """Return what Pub/Sub pushes of a bucket's notification of a finalized object."""
+    """Return the Pub/Sub push message for a finalized object."""
     attributes = {
         "notificationConfig": f"projects/_/buckets/{resource['bucket']}/notificationConfigs/1",
         "eventType": "OBJECT_FINALIZE",
@@ -83,7 +83,7 @@ def blob_created(logged: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def event_grid(event: Mapping[str, Any]) -> Notification:
-    """Return the notification that is an Event Grid event."""
+    """Wrap an Event Grid event as a notification."""
     (created,) = from_event_grid(event)
     return Notification({}, event, created)
 
@@ -92,7 +92,7 @@ def queue_message(event: Mapping[str, Any], copy: int, dequeue_count: int) -> di
     """Return the message in which a storage queue holds an event, as the queue service hands it out.
 
     Args:
-        copy: tells the messages of one event apart, where it was delivered more than once.
+        copy: distinguishes the messages of an event that was delivered more than once.
         dequeue_count: how often the message has been handed out, this time included.
     """
     inserted = datetime.fromisoformat(event["eventTime"])

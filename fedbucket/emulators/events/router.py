@@ -1,4 +1,4 @@
-"""Brings events from buckets to function hosts, as Pub/Sub and Event Grid do it: at least once, unordered.
+"""Deliver bucket events to function hosts as Pub/Sub and Event Grid do: at least once, in any order.
 
     with Router(Chaos(seed=7)) as router, gcs(router.gcs_object) as environment, gcp_function(…) as host:
         router.subscribe(PubSub("parent", host))
@@ -25,12 +25,12 @@ from fedbucket.emulators.hosts.functions import Host
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.local.delivery import Chaos, Delivery, Queue
 
-PUT_BACK = 201  # an Azure host's answer: all went well, and the function has put the message into its queue again
+PUT_BACK = 201  # an Azure host's status when the function has succeeded and has enqueued its message again
 
 
 @dataclass(frozen=True)
 class DeliveryAttempt:
-    """One try to have a function handle a notification.
+    """One attempt to deliver a notification.
 
     Attributes:
         subscription: its name.
@@ -38,7 +38,7 @@ class DeliveryAttempt:
         started: seconds since the epoch.
         seconds: how long it took.
         status: the function's; 0 without an answer.
-        outcome: what becomes of the notification; `dead` is for good.
+        outcome: what becomes of the notification; `dead` is final.
     """
 
     subscription: str
@@ -76,16 +76,16 @@ class _Posted:
 
 
 class Router:
-    """Threads that deliver; a context, out of which nothing is delivered any more.
+    """Delivers notifications from its own threads, within its context.
 
     Args:
-        chaos: None delivers each notification once, if nothing fails. Else some come twice, late, out of order, or fail
-            though the function has done its work.
+        chaos: None delivers each notification once, if nothing fails. Otherwise some are repeated, delayed or
+            reordered, or fail after the function has done its work.
         tell: called after each attempt, from several threads.
         dead_letters: a file to which dead letters are appended, one JSON line each.
 
     Attributes:
-        dead_letters: what was given up, in that order.
+        dead_letters: the abandoned notifications, in order.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class Router:
     ) -> None:
         self.dead_letters: list[DeadLetter] = []
         self._file = dead_letters
-        self._tell = tell
+        self._on_attempt = tell
         self._queue: Queue[_Posted] = Queue(chaos)
         self._subscribed: list[tuple[Subscription, ThreadPoolExecutor]] = []
         self._caller = Caller()
@@ -121,9 +121,9 @@ class Router:
 
     @property
     def idle(self) -> bool:
-        """Whether no notification is known that is still to be handled, and no function is being called.
+        """Whether no notification is pending and no function is running.
 
-        An emulator may be about to tell of an object that has just been created.
+        An emulator may be about to report an object that has just been created.
         """
         with self._changed:
             return self._in_flight == 0 and self._queue.next_due is None
@@ -142,11 +142,11 @@ class Router:
         self._start(lambda: self._tick(host, path, period))
 
     def gcs_object(self, resource: Mapping[str, Any]) -> None:
-        """Take the resource of an object that was created in GCS; give this to `gcs`."""
+        """Announce a new object of Cloud Storage. This is the callback for `gcs`."""
         self._post(object_finalized(resource))
 
     def blob(self, event: Mapping[str, Any]) -> None:
-        """Take Event Grid's event of a blob that was created; give this to `azure`."""
+        """Announce a new blob, given its Event Grid event. This is the callback for `azure`."""
         self._post(event_grid(event))
 
     def _post(self, notification: Notification) -> None:
@@ -168,10 +168,10 @@ class Router:
                 self._changed.wait(None if due is None else max(0.0, due - time.monotonic()))
 
     def _deliver(self, delivery: Delivery[_Posted]) -> None:
-        """Call the function; then forget the notification, or have it called again, or give up."""
+        """Call the function, and then acknowledge, retry or dead-letter the notification."""
         try:
             started, clock = time.time(), time.monotonic()
-            status, failed = self._try(delivery)
+            status, failed = self._call_function(delivery)
             if not self._stopping.is_set():
                 self._settle(delivery, started, time.monotonic() - clock, status, failed)
         except Exception:
@@ -181,7 +181,7 @@ class Router:
                 self._in_flight -= 1
                 self._changed.notify_all()
 
-    def _try(self, delivery: Delivery[_Posted]) -> tuple[int, Failed | None]:
+    def _call_function(self, delivery: Delivery[_Posted]) -> tuple[int, Failed | None]:
         if delivery.failing == "before":
             return 0, "raised"
         posted = delivery.event
@@ -199,13 +199,13 @@ class Router:
         outcome: Literal["done", "again", "dead"] = "again" if again else "dead" if failed else "done"
         created = posted.notification.created
         try:
-            self._tell(
+            self._on_attempt(
                 DeliveryAttempt(posted.subscription.name, created, delivery.attempt, started, seconds, status, outcome)
             )
-        finally:  # whatever becomes of the telling, nothing is lost
+        finally:  # an error in the callback must not lose the notification
             with self._changed:
                 if outcome == "dead":
-                    self._bury(delivery)
+                    self._dead_letter(delivery)
                 elif put_back:
                     self._queue.post(posted, now)
                 elif wait is not None and failed == "nobody" and posted.subscription.pulled:
@@ -213,7 +213,7 @@ class Router:
                 elif wait is not None:
                     self._queue.retry(delivery, now, wait)
 
-    def _bury(self, delivery: Delivery[_Posted]) -> None:
+    def _dead_letter(self, delivery: Delivery[_Posted]) -> None:
         subscription, notification = delivery.event.subscription, delivery.event.notification
         letter = DeadLetter(
             subscription.name, subscription.dead, notification.created, delivery.attempt, notification.body

@@ -1,6 +1,6 @@
-"""How each cloud brings a bucket's notifications to a function, and what it does where that fails.
+"""How each cloud delivers a bucket's notifications to a function, and how it retries.
 
-Only waits are shorter here, all by one factor (`SCALE`): how long a function may run is not.
+The waits between attempts are shortened by the factor `SCALE`. A function's time limit is not.
 """
 
 import json
@@ -12,38 +12,38 @@ from fedbucket.emulators.events.calls import Failed, Request
 from fedbucket.emulators.events.notifications import Notification, queue_message
 from fedbucket.emulators.hosts.functions import Host
 
-SCALE = 1 / 200  # of a cloud's waits: Pub/Sub's first, 10 s, becomes 50 ms. Nobody shares this machine
+SCALE = 1 / 200  # of a cloud's waits: Pub/Sub's first, 10 s, becomes 50 ms
 
 
 class Subscription(Protocol):
-    """One bucket's way to one function."""
+    """The route from one bucket to one function."""
 
     @property
     def name(self) -> str:
-        """What it is called in logs."""
+        """Its name in logs."""
 
     @property
     def bucket(self) -> str:
-        """As `ObjectCreated` has it."""
+        """The bucket's name, as in `ObjectCreated`."""
 
     @property
     def host(self) -> Host:
-        """Who runs the function."""
+        """The function's host."""
 
     @property
     def concurrency(self) -> int:
-        """How many calls at the same time."""
+        """The number of concurrent calls."""
 
     @property
     def dead(self) -> str:
-        """Where what was given up is."""
+        """The name of the dead-letter topic or poison queue."""
 
     @property
     def pulled(self) -> bool:
-        """Whether the host fetches: where it is away nothing has been tried."""
+        """Whether the host fetches messages, so that its downtime uses up no attempts."""
 
     def request(self, notification: Notification, copy: int, attempt: int) -> Request:
-        """Return what is posted, at the first (1) attempt or a later one."""
+        """Return the request for an attempt, counted from 1."""
 
     def wait(self, attempt: int, age: float, failed: Failed) -> float | None:
         """Return the seconds until the next attempt, or None to give up; `age` is the notification's, in seconds."""
@@ -89,7 +89,7 @@ class PubSub:
 class StorageQueue:
     """Azure Blob to an Azure function: Event Grid puts each event into a storage queue; the host fetches from there.
 
-    What the host does is said in its host.json: `maxDequeueCount` (5) tries, `visibilityTimeout` (0) between them,
+    The host's behaviour follows its host.json: `maxDequeueCount` (5) tries, `visibilityTimeout` (0) between them,
     `batchSize` (16) + `newBatchThreshold` (half of it) calls at the same time. After the last try a message is in the
     poison queue.
 
@@ -102,7 +102,7 @@ class StorageQueue:
     queue: str
     timeout: float = 1800.0  # the default on Flex Consumption
     lease: float = 600 * SCALE  # a message whose function was lost is visible again after ten minutes
-    poll: float = 60 * SCALE  # an idle host looks once a minute
+    poll: float = 60 * SCALE  # an idle host polls once a minute
     pulled = True
 
     @property

@@ -1,14 +1,14 @@
 """The host of an Azure function app: `python azure_host.py PORT`, in the app's folder.
 
-azure-functions-runtime is Microsoft's: it finds the functions in function_app.py, makes their arguments and calls them.
-On Azure a host in C# tells it to, over gRPC; here this file does. It answers to
+Microsoft's azure-functions-runtime finds the functions in function_app.py, builds their arguments and calls them.
+On Azure, a host written in C# drives it over gRPC. This file replaces that host, and serves
 
     POST /admin/functions/NAME      as the real one, calls the function of a timer: 202
     POST /queue/QUEUE               calls the function of a queue with a message, as the queue service hands it out:
                                     200, or 201 where the function has put the same message into its queue again
 
-and to both with 500 where the function raised. The real host fetches messages; what governs that (how many, how often)
-is the router's. This file imports nothing of fedbucket: it runs with what the app requires and the engine alone.
+Both return 500 if the function raised. The real host fetches messages itself; here the router sets their number and
+timing. This file imports nothing of fedbucket, so it needs only the app's requirements and the runtime.
 """
 
 import asyncio
@@ -27,11 +27,11 @@ from threading import Thread
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
-# Messages. The engine makes and reads attributes; it need not be gRPC's.
+# Messages. The runtime only sets and reads their attributes, so they need not be gRPC's.
 
 
 class Message:
-    """Stands in for any of the protocol's messages, and for its choices of one field among many."""
+    """Replaces any message of the protocol, including its `oneof` fields."""
 
     def __init__(self, **fields: Any) -> None:
         self.__dict__.update(fields)
@@ -77,13 +77,15 @@ class App:
         engine.start_threadpool_executor()
         init = Message(capabilities={}, function_app_directory=str(Path.cwd()))
         _check(
-            self._ask(engine.worker_init_request, {"host": "127.0.0.1", "protos": PROTOCOL}, worker_init_request=init)
+            self._call_runtime(
+                engine.worker_init_request, {"host": "127.0.0.1", "protos": PROTOCOL}, worker_init_request=init
+            )
         )
-        indexed = self._ask(engine.functions_metadata_request, {}).function_metadata_results
+        indexed = self._call_runtime(engine.functions_metadata_request, {}).function_metadata_results
         self.functions = {function.name: function for function in indexed or []}
         for function in self.functions.values():
             load = Message(function_id=function.function_id, metadata=None)
-            _check(self._ask(engine.function_load_request, {}, function_load_request=load))
+            _check(self._call_runtime(engine.function_load_request, {}, function_load_request=load))
 
     def bindings(self, name: str) -> list[dict[str, Any]]:
         """Return a function's trigger and outputs, as function.json would have them."""
@@ -95,12 +97,14 @@ class App:
     def of_queue(self, queue: str) -> str | None:
         """Return the name of the function that a queue's messages call."""
         triggers = {name: self.trigger(name) for name in self.functions}
-        return next((name for name, found in triggers.items() if _setting(found.get("queueName", "")) == queue), None)
+        return next(
+            (name for name, found in triggers.items() if _expand_settings(found.get("queueName", "")) == queue), None
+        )
 
     def call(self, name: str, data: Message, metadata: Mapping[str, Message]) -> list[tuple[str, str]] | None:
-        """Call a function; return what it puts into which queues, as (queue, text).
+        """Call a function; return the messages that it enqueues, as (queue, text).
 
-        None if it raised, and then nothing is put anywhere. What it raised is logged, as the real host does.
+        If it raises, the error is logged as on Azure, nothing is enqueued, and the result is None.
         """
         invocation = str(uuid.uuid4())
         request = Message(
@@ -111,17 +115,19 @@ class App:
             trace_context=Message(trace_parent="", trace_state="", attributes={}),
             retry_context=Message(retry_count=0, max_retry_count=0, exception=None),
         )
-        response = self._ask(self._engine.invocation_request, {}, invocation_request=request)
+        response = self._call_runtime(self._engine.invocation_request, {}, invocation_request=request)
         if response.result.status == StatusResult.Success:
             queues = {
-                each["name"]: _setting(each["queueName"]) for each in self.bindings(name) if each["type"] == "queue"
+                each["name"]: _expand_settings(each["queueName"])
+                for each in self.bindings(name)
+                if each["type"] == "queue"
             }
             return [(queues[given.name], given.data.string) for given in response.output_data]
         failed = f"Executed 'Functions.{name}' (Failed, Id={invocation})"
         logging.getLogger(f"Function.{name}").error("%s\n%s", failed, response.result.exception.stack_trace)
         return None
 
-    def _ask(self, what: Any, properties: Mapping[str, Any], **request: Message) -> Any:
+    def _call_runtime(self, what: Any, properties: Mapping[str, Any], **request: Message) -> Any:
         asked: Coroutine[Any, Any, Any] = what(Message(request=Message(**request), properties=properties))
         return asyncio.run_coroutine_threadsafe(asked, self._loop).result()
 
@@ -136,8 +142,8 @@ def _check_bundle(app: App, settings: Mapping[str, Any]) -> None:
         raise RuntimeError("host.json: expected an extensionBundle; without it the real host knows no queue's trigger")
 
 
-def _setting(text: str) -> str:
-    """A binding's text, with %NAME% for a setting."""
+def _expand_settings(text: str) -> str:
+    """Expand each %NAME% in a binding to the app setting of that name."""
     return re.sub("%(.+?)%", lambda name: os.environ.get(name[1], ""), text)
 
 
@@ -145,7 +151,7 @@ def _setting(text: str) -> str:
 
 
 def queue_data(message: Mapping[str, Any], encoding: str) -> tuple[str, dict[str, Message]]:
-    """Return the content of a queue's message, and what the real host says about it: text, and else JSON."""
+    """Return the text of a queue message, and the trigger metadata that the real host adds."""
     text = message["MessageText"]
     if encoding == "base64":
         text = base64.b64decode(text, validate=True).decode()
@@ -184,14 +190,14 @@ class Handler(BaseHTTPRequestHandler):
             if put and put != [(name, text)]:
                 self.send_error(501, "a function may put nothing but the message that called it into its own queue")
             else:
-                self._say(500 if put is None else 201 if put else 200)
+                self._respond(500 if put is None else 201 if put else 200)
         elif kind == "/admin/functions" and name in self.app.functions:
             failed = self.app.call(name, Message(json=json.dumps(TIMER)), {}) is None
-            self._say(500 if failed else 202)
+            self._respond(500 if failed else 202)
         else:
             self.send_error(404, f"no function is called by {self.path}")
 
-    def _say(self, status: int) -> None:
+    def _respond(self, status: int) -> None:
         self.send_response(status)
         self.send_header("Content-Length", "0")
         self.end_headers()
@@ -208,7 +214,7 @@ class Server(ThreadingHTTPServer):
 class WorkerLog(logging.StreamHandler[Any]):
     """The one handler on the root logger, as in the real worker: it sends each record, formatted, to the host.
 
-    An app may set its formatter. What the engine says of itself goes to Microsoft there, not to the app's owner.
+    An app may set its formatter. The runtime's own informational records do not reach an app's log on Azure.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:

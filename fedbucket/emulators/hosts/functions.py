@@ -2,8 +2,8 @@
 
     with gcp_function(Path("gcp_function/client"), "on_object", {"CLIENT_ID": "hospital-a"}, Path("a.log")) as host: ...
 
-Google's is its functions-framework on gunicorn, as in Cloud Run; Azure's is ours around Microsoft's engine. What they
-print goes to the end of a log file. They end with whoever started them, however it ends.
+Google's is functions-framework on gunicorn, as in Cloud Run. Azure's is `azure_host.py` around Microsoft's runtime.
+Their output is appended to a log file. They end with the process that started them, even if that is killed.
 """
 
 import sys
@@ -21,15 +21,15 @@ class Host(Process):
     """One function host on one port, that may be killed and started again.
 
     Args:
-        program: what Python runs, with {port} for the port.
+        program: the module or file and its arguments, with {port} for the port.
         folder: the function folder, also the process's working directory.
-        environment: variables beyond this process's own.
-        log: the file to which all that is printed is appended.
+        environment: additional environment variables.
+        log: the file to which the output is appended.
         instances: how many requests are handled at the same time.
         python: the interpreter; by default the one that runs this.
 
     Attributes:
-        name: what it is called in logs: its log's name.
+        name: the name of its log, without the suffix.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class Host(Process):
 
 
 def until_end_of_input(*program: str, python: Path | None = None) -> Sequence[str]:
-    """Return the command that runs a program of Python, and ends with its standard input; see the file of that name."""
+    """Return the command that runs a Python program until its standard input closes."""
     return (str(python or sys.executable), "-P", str(_HERE / "until_end_of_input.py"), *program)
 
 

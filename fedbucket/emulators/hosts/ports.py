@@ -1,11 +1,11 @@
-"""Where a process of ours listens."""
+"""Choose a loopback port, and wait until a process listens on it."""
 
 import random
 import socket
 import subprocess
 import time
 
-_PATIENCE = 60.0  # seconds until a process must answer: two busy cores take ten
+_START_TIMEOUT = 60.0  # seconds until a process must answer: two busy cores take ten
 # Below the ports that systems give to outgoing connections: one of those would hold it while its process is down.
 _LOWEST, _HIGHEST = 20_000, 32_000
 
@@ -28,7 +28,7 @@ def wait_for(process: "subprocess.Popen[bytes]", port: int, name: str) -> None:
     Raises:
         RuntimeError: it ended, or a minute has passed.
     """
-    until = time.monotonic() + _PATIENCE
+    until = time.monotonic() + _START_TIMEOUT
     while time.monotonic() < until and process.poll() is None:
         try:
             socket.create_connection(("127.0.0.1", port), timeout=1).close()

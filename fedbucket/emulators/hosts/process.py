@@ -1,4 +1,4 @@
-"""A process that may be killed and started again, and ends with whoever started it, however that ends."""
+"""A child process that can be killed and restarted, and that never outlives this one."""
 
 import os
 import signal
@@ -13,15 +13,15 @@ from fedbucket.emulators.hosts.ports import wait_for
 
 
 class Process:
-    """One process; as a context, it runs within.
+    """One process, which runs within its context.
 
     Args:
-        name: what it is called in errors.
+        name: its name in error messages.
         command: a program that ends when its standard input does.
-        environment: variables beyond this process's own.
-        port: where it listens, each time that it is started; None for a process that nobody calls.
+        environment: additional environment variables.
+        port: where it listens, each time that it is started; None for a process that serves nothing.
         folder: its working directory; this process's if None.
-        log: the file to which all that it prints is appended; if None, its standard output is a pipe, to be read.
+        log: the file to which its output is appended; None makes its standard output a pipe.
     """
 
     def __init__(
@@ -52,19 +52,19 @@ class Process:
 
     @property
     def pid(self) -> int | None:
-        """The process's id, which is also its group's; None where it does not run."""
+        """The process's id, which is also its group's; None if it is not running."""
         return self._process.pid if self._process is not None else None
 
     @property
     def ended(self) -> int | None:
-        """The exit status of a process that has ended by itself; None where it runs, or was killed here."""
+        """The exit status of a process that has ended by itself; None if it is running, or was killed here."""
         return self._process.poll() if self._process is not None else None
 
     def start(self) -> None:
         """Start the process; return when it listens.
 
         Raises:
-            RuntimeError: it runs, or it ended: the log's last lines say why.
+            RuntimeError: it is already running, or did not start. The message quotes the end of its log.
         """
         if self._process is not None:
             raise RuntimeError(f"{self.name} runs: kill it before it is started again")
@@ -72,6 +72,9 @@ class Process:
         try:
             if self._port is not None:
                 wait_for(self._process, self._port, self.name)
+        except KeyboardInterrupt:
+            self.kill()
+            raise
         except RuntimeError as error:
             self.kill()
             last = self._log.read_text(errors="replace").splitlines()[-15:] if self._log else []
@@ -80,7 +83,7 @@ class Process:
             ) from None
 
     def kill(self) -> None:
-        """`kill -9` the process and all that it started; nothing where it does not run."""
+        """Kill the process and its children, if it is running."""
         if self._process is None:
             return
         self.signal(signal.SIGKILL)
@@ -96,9 +99,9 @@ class Process:
         self.start()
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal to the process and all that it started; nothing where it does not run."""
+        """Send a signal to the process and its children, if it is running."""
         if self._process is not None:
-            with suppress(ProcessLookupError):  # it has ended by itself, and nothing is left of it
+            with suppress(ProcessLookupError):  # the whole group has already exited
                 os.killpg(self._process.pid, number)
 
     def _popen(self) -> "subprocess.Popen[bytes]":
@@ -111,7 +114,7 @@ class Process:
                 stdin=subprocess.PIPE,
                 stdout=output if output is not None else subprocess.PIPE,
                 stderr=output,
-                start_new_session=True,  # killed with all that it started, and by no interrupt meant for us
+                start_new_session=True,  # a process group of its own, which Ctrl-C does not reach
             )
         finally:
             if output is not None:

@@ -1,4 +1,4 @@
-"""What our emulator processes have in common: serve where they are told to, and end with their standard input."""
+"""The main loop of an emulator's process."""
 
 import sys
 from socketserver import TCPServer

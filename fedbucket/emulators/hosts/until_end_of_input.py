@@ -1,6 +1,6 @@
 """`python until_end_of_input.py PROGRAM ARGUMENT…`: run a module or a file until standard input ends.
 
-Then it is killed, with all that it started (gunicorn's workers). So a host never outlives whoever holds the other end.
+The program and its children, such as gunicorn's workers, are then killed. So a host never outlives its parent process.
 This file imports nothing of fedbucket: it also runs in environments that have none.
 """
 

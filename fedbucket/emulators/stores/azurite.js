@@ -1,13 +1,13 @@
-// Azurite, which tells of every blob that is created: `node azurite.js MAIN --blobPort N …`.
+// Run Azurite, and report every new blob: `node azurite.js MAIN --blobPort N …`.
 //
-// Its access log has neither ETag nor length. So the log's format becomes one JSON line a created blob, and nothing else;
-// and the process ends when its standard input does, so that it never outlives whoever started it.
+// Azurite's access log has neither ETag nor length, so its format is replaced by one JSON line per created blob.
+// The process ends when its standard input closes, so that it never outlives its parent process.
 //
-// With --location it keeps what it has been given, but writes down every five seconds only where that is. So here nothing
-// is acknowledged before that is written down: first of the bytes (extents), then of the blobs that consist of them.
+// With --location, Azurite saves its metadata only every five seconds. Here a write is acknowledged only after they
+// are saved: first those of the bytes (extents), then those of the blobs.
 process.stdin.resume().on('end', () => process.exit(0));
 process.argv.splice(1, 1);
-const staged = new Map(); // path → block id → bytes: a list of blocks says nothing of its length
+const staged = new Map(); // path → block id → bytes: a block list has no lengths
 
 const morgan = require(require.resolve('morgan', { paths: [process.argv[1]] }));
 morgan.format('common', (_, request, response) => {
@@ -44,7 +44,7 @@ if (process.argv.includes('--location')) {
   const loki = require(require.resolve('lokijs', { paths: [process.argv[1]] }));
   const { saveDatabase } = loki.prototype;
   const databases = [];
-  loki.prototype.saveDatabase = function (...all) { // called of each when Azurite begins
+  loki.prototype.saveDatabase = function (...all) { // Azurite calls this for each database at its start
     if (!databases.includes(this)) databases.push(this);
     databases.sort((a, b) => b.filename.includes('extent') - a.filename.includes('extent'));
     return saveDatabase.apply(this, all);

@@ -1,13 +1,12 @@
-"""gcp-storage-emulator with what it lacks of Cloud Storage: `python -m fedbucket.emulators.stores.gcs PORT [FOLDER]`.
+"""The Cloud Storage emulator: `python -m fedbucket.emulators.stores.gcs PORT [FOLDER]`.
 
-The emulator ignores every precondition, serves one request at a time from a short queue, lists everything on one page
-and tells no generation with a download. This guard stands in front of its request handler: one lock over the check of
-the preconditions and what they guard, a thread a connection, pages, generations, and resumable uploads that can be
-cancelled, and asked about when they are finished. Where the two differ, it answers as Google's own test server does
-(https://github.com/googleapis/storage-testbench), whose answers `tests/emulation/test_gcs_answers.py` has.
-Of every object that is created or overwritten it prints the resource, one JSON line each: what a notification holds.
-With a folder, what was acknowledged is there again when the process has been killed and started anew; the emulator's
-own way to keep things loses all of them where it is killed while it writes them down.
+gcp-storage-emulator ignores preconditions, serves one request at a time, does not paginate, and sends no generation
+with a download. This request handler adds atomic preconditions, a thread per connection, pages, generations, and
+resumable uploads that can be cancelled and queried. It responds as Google's own test server does
+(https://github.com/googleapis/storage-testbench); `tests/emulation/test_gcs_answers.py` compares the two.
+
+For every created or overwritten object it prints one JSON line with the resource, as in a notification. With a folder,
+acknowledged objects survive a kill. The library's own persistence loses all of them if it is killed during a write.
 """
 
 import json
@@ -83,10 +82,10 @@ class Guard(RequestHandler):  # type: ignore[misc]
         length = int(self.headers.get("Content-Length") or 0)
         in_chunks = self.headers.get("Transfer-Encoding") == "chunked"
         body = unchunked(self.rfile) if in_chunks else self.rfile.read(length)
-        if body is None or len(body) < length:  # the sender is gone: what it sent is no object
+        if body is None or len(body) < length:  # the sender has disconnected, so its upload is discarded
             self.close_connection = True
             return
-        self._head("Content-Length", str(len(body)))
+        self._set_header("Content-Length", str(len(body)))
         connection, answer = (self.rfile, self.wfile), BytesIO()
         self.rfile, self.wfile = BytesIO(body), answer
         try:
@@ -104,11 +103,11 @@ class Guard(RequestHandler):  # type: ignore[misc]
         url = urlsplit(self.path)
         query = dict(parse_qsl(url.query))
         if url.path == _SERVED:
-            self._say(200, dict(self.served))
+            self._respond(200, dict(self.served))
         elif self.command == "GET" and (match := _LISTING.fullmatch(url.path)):
             self._list(match[1], query)
         elif session := query.get("upload_id"):
-            self._go_on(serve, session, body)
+            self._continue_upload(serve, session, body)
         elif (target := target_of(url.path, query, body)) is None:
             serve()
         elif not is_name(target[1]):
@@ -123,41 +122,41 @@ class Guard(RequestHandler):  # type: ignore[misc]
             self._refuse(416)
         else:
             if query.get("uploadType") == "media" and not body:
-                self._take_nothing()
+                self._rewrite_empty_upload()
             if (whole := with_destination(url.path, body)) != body:
-                self._take(whole)
+                self._set_body(whole)
             serve()
 
-    def _go_on(self, serve: Any, session: str, body: bytes) -> None:
+    def _continue_upload(self, serve: Any, session: str, body: bytes) -> None:
         """Answer a request of a resumable upload."""
         content_range, there = self.headers.get("Content-Range", ""), self.storage.get_resumable_byte_count(session)
         begin = int(match[1]) if (match := re.match(r"bytes (\d+)-", content_range)) else there
         if self.command == "DELETE":
             self.storage.resumable.pop(session, None)
-            self._say(499, {})
+            self._respond(499, {})
         elif session in self.storage.finished:
-            self._say(200, self.storage.finished[session])
+            self._respond(200, self.storage.finished[session])
         elif session not in self.storage.resumable:
             self._refuse(404)
         elif begin > there or (body and begin + len(body) <= there):  # a gap, or nothing new
-            self._say(308, {}, {"Range": f"bytes=0-{there - 1}"} if there else {})
+            self._respond(308, {}, {"Range": f"bytes=0-{there - 1}"} if there else {})
         elif finishes(content_range, there, begin + len(body) - there) and (
-            status := self._unfit(session, begin, body)
+            status := self._check_upload_end(session, begin, body)
         ):
             self._refuse(status)
         else:
             if begin < there:
-                self._take(body[there - begin :])
-                self._head("Content-Range", content_range.replace(f" {begin}-", f" {there}-"))
+                self._set_body(body[there - begin :])
+                self._set_header("Content-Range", content_range.replace(f" {begin}-", f" {there}-"))
             serve()
 
-    def _unfit(self, session: str, begin: int, body: bytes) -> int:
-        """Return the status with which the end of a resumable upload is refused; 0 if it is taken."""
+    def _check_upload_end(self, session: str, begin: int, body: bytes) -> int:
+        """Return the status with which the end of a resumable upload is refused; 0 if it is accepted."""
         target, announced = self.sessions[session]
         return 400 if announced not in (None, str(begin + len(body))) else 412 * bool(self._refusal(target))
 
     def _has_range(self, target: Target) -> bool:
-        """Return whether the object has any of the range that is asked for, and write out both ends of that."""
+        """Return whether the requested range overlaps the object, and make both of its ends explicit."""
         bucket, name, query = target
         if (
             "Range" not in self.headers
@@ -166,22 +165,22 @@ class Guard(RequestHandler):  # type: ignore[misc]
         ):
             return True
         wanted = satisfiable(self.headers["Range"], len(self.storage.get_file(bucket, name)))
-        self._head("Range", wanted or "")
+        self._set_header("Range", wanted or "")
         return wanted is not None
 
-    def _take_nothing(self) -> None:
-        """Write an upload of no bytes in the way in which the emulator understands it."""
+    def _rewrite_empty_upload(self) -> None:
+        """Rewrite an empty upload as a multipart one, which the emulator understands."""
         kind = self.headers.get("Content-Type") or "application/octet-stream"
-        self._take(b"--_\r\n\r\n{}\r\n--_\r\nContent-Type: %s\r\n\r\n\r\n--_--" % kind.encode())
-        self._head("Content-Type", "multipart/related; boundary=_")
+        self._set_body(b"--_\r\n\r\n{}\r\n--_\r\nContent-Type: %s\r\n\r\n\r\n--_--" % kind.encode())
+        self._set_header("Content-Type", "multipart/related; boundary=_")
         self.path = self.path.replace("uploadType=media", "uploadType=multipart")
 
-    def _take(self, body: bytes) -> None:
-        """Let the emulator find this body in the request."""
+    def _set_body(self, body: bytes) -> None:
+        """Replace the request's body."""
         self.rfile = BytesIO(body)
-        self._head("Content-Length", str(len(body)))
+        self._set_header("Content-Length", str(len(body)))
 
-    def _head(self, name: str, value: str) -> None:
+    def _set_header(self, name: str, value: str) -> None:
         del self.headers[name]
         self.headers[name] = value
 
@@ -220,12 +219,12 @@ class Guard(RequestHandler):  # type: ignore[misc]
         page["prefixes"] = [name for name, file in found[:count] if file is None]
         if len(found) > count:
             page["nextPageToken"] = found[count - 1][0]
-        self._say(200, page)
+        self._respond(200, page)
 
     def _refuse(self, status: int) -> None:
-        self._say(status, {"error": {"code": status, "message": HTTPStatus(status).phrase}})
+        self._respond(status, {"error": {"code": status, "message": HTTPStatus(status).phrase}})
 
-    def _say(self, status: int, content: dict[str, Any], headers: Mapping[str, str] | None = None) -> None:
+    def _respond(self, status: int, content: dict[str, Any], headers: Mapping[str, str] | None = None) -> None:
         body = json.dumps(content).encode()
         super().send_response(status)
         for name, value in (headers or {}).items():
@@ -236,7 +235,7 @@ class Guard(RequestHandler):  # type: ignore[misc]
         self.wfile.write(body)
 
     def send_response(self, code: int, message: str | None = None) -> None:
-        # All that the emulator still finds wrong with an upload is its checksum.
+        # After the checks above, the emulator refuses an upload only for its checksum.
         super().send_response(412 if code == 400 and "uploadType=" in self.path else code, message)
 
     def send_header(self, keyword: str, value: str) -> None:

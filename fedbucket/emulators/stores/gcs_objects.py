@@ -1,4 +1,4 @@
-"""What the emulator of Cloud Storage holds: in memory, or also in a folder, from which it comes back."""
+"""The objects of the Cloud Storage emulator: in memory, and optionally in a folder that survives a restart."""
 
 import json
 import sqlite3
@@ -9,7 +9,7 @@ from gcp_storage_emulator.storage import Storage
 
 
 class Memory(Storage):  # type: ignore[misc]
-    """The emulator's storage, telling of each object, and without a description of the whole at each change.
+    """Storage in memory, which prints each new object and does not rewrite its whole index at every change.
 
     Attributes:
         finished: by the id of a resumable upload, the object that it made.
@@ -32,12 +32,12 @@ class Memory(Storage):  # type: ignore[misc]
 
 
 class Kept(Memory):
-    """The same, with buckets and objects also in a database; what an unfinished upload has sent is not."""
+    """Storage that also keeps buckets and objects in a database. Unfinished uploads are not kept."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
         self._database = sqlite3.connect(folder / "gcs.sqlite", isolation_level=None, check_same_thread=False)
-        self._database.execute("pragma synchronous = off")  # killed is not without power: the system has it
+        self._database.execute("pragma synchronous = off")  # the data must survive a kill, not a power failure
         self._database.execute("create table if not exists buckets (name primary key, resource)")
         self._database.execute(
             "create table if not exists objects (bucket, name, resource, content, primary key (bucket, name))"
@@ -58,6 +58,6 @@ class Kept(Memory):
         self._database.execute("replace into objects values (?, ?, ?, ?)", row)
         super().create_file(bucket_name, file_name, content, file_obj, file_id)
 
-    def _delete_file(self, bucket_name: str, file_name: str) -> None:
+    def delete_file(self, bucket_name: str, file_name: str) -> None:
         self._database.execute("delete from objects where bucket = ? and name = ?", (bucket_name, file_name))
-        super()._delete_file(bucket_name, file_name)
+        super().delete_file(bucket_name, file_name)

@@ -1,4 +1,4 @@
-"""What Cloud Storage reads out of a request, where the emulator reads something else or nothing."""
+"""Parse the parts of a Cloud Storage request that gcp-storage-emulator ignores or misreads."""
 
 import json
 import re
@@ -14,7 +14,7 @@ _MADE_OF_OTHERS = re.compile(  # the object that a copy or a composition writes
 _COPIED = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o/([^/]+)/(?:rewriteTo|copyTo)/.+")
 _COMPOSED = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o/[^/]+/compose")
 Target = tuple[str, str, dict[str, str]]  # bucket, name, query
-_Tree = dict[str, "_Tree"]  # a field → what is wanted of it; nothing stands for all
+_Tree = dict[str, "_Tree"]  # the requested subfields of each field; empty for all
 
 
 def target_of(path: str, query: dict[str, str], body: bytes) -> Target | None:
@@ -35,7 +35,7 @@ def target_of(path: str, query: dict[str, str], body: bytes) -> Target | None:
 
 
 def is_name(name: str) -> bool:
-    """Return whether Cloud Storage takes it for an object's name."""
+    """Return whether Cloud Storage accepts this name for an object."""
     return name not in {"", ".", ".."} and not set(name) & {"\r", "\n"} and len(name.encode()) <= _LONGEST
 
 
@@ -57,7 +57,7 @@ def sources_of(path: str, query: dict[str, str], body: bytes) -> list[Target]:
 
 
 def with_destination(path: str, body: bytes) -> bytes:
-    """Return the body of a request; the emulator wants a composition to describe what it makes."""
+    """Return a request's body, with the `destination` that the emulator requires of a composition."""
     return json.dumps({"destination": {}} | json.loads(body)).encode() if _COMPOSED.fullmatch(path) else body
 
 
@@ -71,18 +71,18 @@ def satisfiable(wanted: str, size: int) -> str | None:
 
 
 def finishes(content_range: str, there: int, size: int) -> bool:
-    """Return whether a resumable upload of which `there` bytes are there is complete with `size` more."""
+    """Return whether a resumable upload that has received `there` bytes is complete with `size` more."""
     total = content_range.rpartition("/")[2]
     return not content_range or content_range.endswith("-*/*") or (total.isdecimal() and there + size >= int(total))
 
 
 def chosen(resource: Any, fields: str) -> Any:
-    """Return of a resource what `fields` names, for example `items(name,size),nextPageToken`."""
+    """Return the parts of a resource that `fields` selects, for example `items(name,size),nextPageToken`."""
     return _pick(resource, _parse(re.findall(r"[^(),\s]+|[()]", fields)))
 
 
 def answered(answer: bytes, fields: str) -> bytes:
-    """Return a whole answer with what `fields` names of the resource in it."""
+    """Return an HTTP response, with its resource reduced to `fields`."""
     head, _, body = answer.partition(b"\r\n\r\n")
     if not fields or not re.match(rb"HTTP/1.1 2\d\d", head) or b"application/json" not in head:
         return answer
@@ -91,7 +91,7 @@ def answered(answer: bytes, fields: str) -> bytes:
 
 
 def unchunked(file: BinaryIO) -> bytes | None:
-    """Return a request's body that comes in chunks (RFC 9112, section 7.1); None if the sender went away meanwhile."""
+    """Return a request's body that comes in chunks (RFC 9112, section 7.1); None if the sender has disconnected."""
     body = b""
     while line := file.readline():
         if size := int(line.partition(b";")[0], 16):

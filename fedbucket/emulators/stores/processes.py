@@ -17,18 +17,18 @@ from fedbucket.emulators.events.notifications import blob_created
 from fedbucket.emulators.hosts.ports import free_port
 from fedbucket.emulators.hosts.process import Process
 
-ACCOUNT = "emulator"  # the storage account that Azurite plays
+ACCOUNT = "emulator"  # the storage account that Azurite emulates
 TELLING_AZURITE = Path(__file__).with_name("azurite.js")
 
 Created = Callable[[Mapping[str, Any]], None]
-"""Told of each object when it has been created, from a thread of its own."""
+"""Called with each new object, from a separate thread."""
 
 
 class Emulator(Process):
     """A cloud's storage on one port.
 
     Args:
-        tell: gets each line of JSON that it prints: one an object that was created.
+        tell: called with each JSON line that it prints, one per new object.
 
     Attributes:
         environment: the variables by which the SDKs find it.
@@ -45,12 +45,12 @@ class Emulator(Process):
     ) -> None:
         super().__init__(f"the emulator for {name}", command, more or {}, port)
         self.environment = environment
-        self._tell = tell
+        self._notify = tell
 
     def start(self) -> None:
         super().start()
         assert self._process is not None
-        _read(self._process.stdout, self._tell)
+        _follow_output(self._process.stdout, self._notify)
 
 
 def s3_emulator() -> Emulator:
@@ -58,11 +58,13 @@ def s3_emulator() -> Emulator:
     port = free_port()
     names = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
     found = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}", "AWS_DEFAULT_REGION": "us-east-1"}
-    return Emulator("s3", _ours("s3", port), port, {**found, **dict.fromkeys(names, "emulator")}, lambda line: None)
+    return Emulator(
+        "s3", _build_command("s3", port), port, {**found, **dict.fromkeys(names, "emulator")}, lambda line: None
+    )
 
 
 def gcs_emulator(created: Created | None = None, folder: Path | None = None) -> Emulator:
-    """Return gcp-storage-emulator behind a guard that keeps the promises of Cloud Storage.
+    """Return gcp-storage-emulator with the preconditions and generations of Cloud Storage.
 
     Args:
         created: gets the resource of each object that was created or overwritten.
@@ -75,12 +77,12 @@ def gcs_emulator(created: Created | None = None, folder: Path | None = None) -> 
             created(json.loads(line))
 
     return Emulator(
-        "gcs", _ours("gcs", port, folder), port, {"STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}"}, tell
+        "gcs", _build_command("gcs", port, folder), port, {"STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}"}, tell
     )
 
 
 def azure_emulator(created: Created | None = None, folder: Path | None = None) -> Emulator:
-    """Return Azurite's blob service; raises FileNotFoundError where there is none.
+    """Return Azurite's blob service; raises FileNotFoundError if it is not installed.
 
     Args:
         created: gets the Event Grid event of each blob that was created or overwritten.
@@ -116,45 +118,45 @@ def azure_emulator(created: Created | None = None, folder: Path | None = None) -
 
 @contextmanager
 def s3() -> Iterator[Mapping[str, str]]:
-    """Have S3, in memory."""
+    """Run S3 in memory, and yield its environment variables."""
     with s3_emulator() as running:
         yield running.environment
 
 
 @contextmanager
 def gcs(created: Created | None = None) -> Iterator[Mapping[str, str]]:
-    """Have Cloud Storage, in memory; `created` as for `gcs_emulator`."""
+    """Run Cloud Storage in memory, and yield its environment variables; `created` as for `gcs_emulator`."""
     with gcs_emulator(created) as running:
         yield running.environment
 
 
 @contextmanager
 def azure(created: Created | None = None) -> Iterator[Mapping[str, str]]:
-    """Have Azure's blob service, in memory; `created` as for `azure_emulator`, and what is raised."""
+    """Run Azure's blob service in memory, and yield its environment variables; see `azure_emulator`."""
     with azure_emulator(created) as running:
         yield running.environment
 
 
-def _ours(name: str, port: int, folder: Path | None = None) -> Sequence[str]:
+def _build_command(name: str, port: int, folder: Path | None = None) -> Sequence[str]:
     kept = [] if folder is None else [str(folder.resolve())]
     return [sys.executable, "-P", "-m", f"fedbucket.emulators.stores.{name}", str(port), *kept]
 
 
-def _read(output: IO[bytes] | None, tell: Callable[[str], None]) -> None:
-    """Have a thread read what a process prints, to its end: a full pipe would stop an emulator in the middle of it."""
+def _follow_output(output: IO[bytes] | None, tell: Callable[[str], None]) -> None:
+    """Read a process's output in a thread, because a full pipe would block the emulator."""
 
     def read(lines: IO[bytes]) -> None:
         with TextIOWrapper(lines) as texts:
             for line in texts:
-                _tell(line, tell)
+                _notify(line, tell)
 
     Thread(target=read, args=[output], daemon=True).start()
 
 
-def _tell(line: str, tell: Callable[[str], None]) -> None:
+def _notify(line: str, tell: Callable[[str], None]) -> None:
     if not line.startswith("{"):  # Azurite's greeting
         return
     try:
         tell(line)
     except Exception:
-        logging.exception("nobody was told that an object was created: %s", line)
+        logging.exception("the event of a new object was lost: %s", line)

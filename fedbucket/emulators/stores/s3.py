@@ -1,7 +1,7 @@
 """moto's S3, one request at a time: `python -m fedbucket.emulators.stores.s3 PORT`.
 
-moto looks whether a key is taken and then puts, without a lock between the two; under hostile switching of threads two
-racers have won. So the lock is here. A request's body is read before it is taken: a slow sender holds nobody up.
+moto checks whether a key exists and then writes it, without a lock, so two conditional writes can both succeed. This
+adds the lock. A request's body is read first, so that a slow sender blocks no other.
 """
 
 import logging
@@ -27,7 +27,7 @@ def one_at_a_time(application: _Application) -> _Application:
         length = int(environment.get("CONTENT_LENGTH") or 0)
         body = environment["wsgi.input"].read(length)
         if len(body) < length:
-            raise ConnectionError("the sender is gone: what it sent is no object")
+            raise ConnectionError("the sender has disconnected, so its upload is discarded")
         environment["wsgi.input"] = BytesIO(body)
         with lock:
             return [b"".join(application(environment, start_response))]
