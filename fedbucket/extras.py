@@ -15,7 +15,7 @@ _LIBRARIES: Mapping[str, Sequence[str]] = {
     "report": _REPORT,
     "tensorboard": ("tensorboard",),
     "mlflow": ("mlflow", "sqlalchemy", "alembic"),
-    "sql": ("sqlalchemy", "pyarrow"),
+    "sql": ("sqlalchemy", "sqlglot", "pyarrow"),
     "docx": ("docx",),
     "onnx": ("onnx",),
     "pandas": ("pandas",),

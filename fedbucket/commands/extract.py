@@ -56,6 +56,8 @@ def command(sql: Path, out: str | None) -> None:
             extract = extract_table(database, query, target, on_rows)
         click.echo(visible(f"Wrote {target}: {extract.rows:,} × {len(extract.columns):,} (rows × columns)"))
         click.echo(f"Query digest: {query.sha256[:16]}")
+        for warning in extract.warnings:
+            _warn(visible(warning))
         if not extract.rows:
             _warn("the query returned no rows, so the table is empty")
         if earlier not in (None, query.sha256):

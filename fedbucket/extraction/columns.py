@@ -14,6 +14,7 @@ from typing import Any
 import pyarrow as pa
 
 from fedbucket.exchange.errors import FedbucketError
+from fedbucket.extraction.special_values import choose_cleaner
 from fedbucket.tables.normalising import tidy_text
 from fedbucket.tables.raw import typed_text
 
@@ -51,11 +52,30 @@ def _choose_type(column: Sequence[Any]) -> Any:
     return _POSTGRESQL_TYPES.get(code, pa.string())
 
 
-def convert_rows(rows: Sequence[Sequence[Any]], schema: Any) -> Any:
-    """Return rows of Python values as an Arrow record batch."""
-    columns = zip(*rows, strict=True)
-    arrays = [_convert_column(values, kind) for values, kind in zip(columns, schema.types, strict=True)]
-    return pa.record_batch(arrays, schema=schema)
+class RowConverter:
+    """Converts the rows of a result with this PEP 249 description.
+
+    Attributes:
+        dropped: by column, the number of dates so far that became missing values.
+    """
+
+    def __init__(self, dialect: str, description: Sequence[Sequence[Any]]) -> None:
+        self.schema = build_schema(dialect, description)
+        self.dropped: Counter[str] = Counter()
+        self._cleaners = [choose_cleaner(dialect, column) for column in description]
+
+    def convert(self, rows: Sequence[Sequence[Any]]) -> Any:
+        """Return rows of Python values as an Arrow record batch; raises FedbucketError, which names the column."""
+        arrays = []
+        for values, field, clean in zip(zip(*rows, strict=True), self.schema, self._cleaners, strict=True):
+            try:
+                arrays.append(_convert_column(list(map(clean, values)) if clean else values, field.type))
+            except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
+                problem = "expected dates in the years 1 to 9999" if pa.types.is_temporal(field.type) else error
+                raise FedbucketError(f"column {field.name!r}: {problem}. Convert or omit it in the query") from None
+            if clean:
+                self.dropped[field.name] += arrays[-1].null_count - values.count(None)
+        return pa.record_batch(arrays, schema=self.schema)
 
 
 def _convert_column(values: Sequence[Any], kind: Any) -> Any:
@@ -84,7 +104,7 @@ def format_cell(value: Any) -> str:
             return typed_text(value / timedelta(days=1))
         case bytes() | bytearray() | memoryview():
             return value.hex()
-        case list() | dict():
+        case list() | tuple() | dict():
             return json.dumps(value, default=format_cell, ensure_ascii=False)
     return typed_text(value)
 

@@ -1,7 +1,7 @@
 """A read-only connection to a member's database, whose errors never show the password."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,28 +12,13 @@ from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, make_ur
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, SQLAlchemyError
 
 from fedbucket.exchange.errors import FedbucketError
+from fedbucket.extraction.session import SETUP, read_only_session
 
 _EXAMPLES = "such as postgresql+psycopg://USER@HOST/DATABASE or sqlite:///FILE"
 _SECRET_NAME = r"pwd|pass|secret|token|key"
 _SECRET_IN_OPTIONS = re.compile(rf"(?:{_SECRET_NAME})\w*\s*=\s*(?:\{{((?:[^}}]|\}}\}})*)\}}|([^;]*))", re.IGNORECASE)
 _CURSOR_EXCERPT = re.compile(r'(LINE 1: )(DECLARE "\w+" CURSOR FOR )(.*\n)( *)\^')
 _PASSWORD_REFUSED = re.compile(r"no password supplied|password authentication failed")
-_MYSQL = ("SET time_zone = '+00:00'", "START TRANSACTION READ ONLY")
-_SETUP: Mapping[str, tuple[str, ...]] = {
-    "postgresql": (
-        "SET TRANSACTION READ ONLY",
-        "SET LOCAL TimeZone = 'UTC'",
-        "SET LOCAL DateStyle = 'ISO'",
-        "SET LOCAL IntervalStyle = 'postgres'",
-        "SET LOCAL extra_float_digits = 3",
-        "SET LOCAL cursor_tuple_fraction = 1",  # plan for all rows, and not for the first ones
-    ),
-    "sqlite": ("PRAGMA query_only = ON",),
-    "mysql": _MYSQL,
-    "mariadb": _MYSQL,
-    "oracle": ("SET TRANSACTION READ ONLY",),
-}
-"""By dialect, what makes the transaction read-only, and values independent of the host's settings."""
 
 
 @dataclass(frozen=True)
@@ -68,20 +53,18 @@ class Database:
     @property
     def has_read_only_transactions(self) -> bool:
         """Whether the database can be told to refuse writes. Otherwise they are only rolled back."""
-        return self.url.get_backend_name() in _SETUP
+        return self.url.get_backend_name() in SETUP
 
     @contextmanager
     def connect(self) -> Iterator[Connection]:
-        """Yield a connection whose transaction is always rolled back.
+        """Yield a read-only connection, whose transaction is always rolled back.
 
         Raises:
             FedbucketError: the driver is missing, or the database reports an error, also inside the block.
         """
         engine, stage = self._create_engine(), "cannot connect to the database"
         try:
-            with engine.connect() as connection:
-                for statement in _SETUP.get(engine.dialect.name, ()):
-                    connection.exec_driver_sql(statement)
+            with engine.connect() as connection, read_only_session(connection):
                 stage = "the query failed"
                 yield connection
         except SQLAlchemyError as error:
@@ -96,8 +79,10 @@ class Database:
         name = self.url.database or ""
         if self.url.get_backend_name() == "sqlite" and "uri" not in self.url.query and not Path(name).is_file():
             raise FedbucketError(f"{name!r}: no such SQLite file. An absolute path follows four slashes: sqlite:////…")
+        is_duckdb_file = self.url.get_backend_name() == "duckdb" and name and not name.startswith(":memory:")
+        options = {"read_only": True} if is_duckdb_file else {}
         try:
-            return create_engine(self.url, poolclass=NullPool)
+            return create_engine(self.url, poolclass=NullPool, connect_args=options)
         except NoSuchModuleError:
             raise FedbucketError(
                 f"no driver for {self.url.drivername}:// is installed; expected a database URL, {_EXAMPLES}"

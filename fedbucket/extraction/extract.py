@@ -17,9 +17,12 @@ from fedbucket.exchange.errors import FedbucketError
 from fedbucket.exchange.stores import open_store
 from fedbucket.exchange.stores.cloud import CloudStore
 from fedbucket.exchange.stores.urls import in_bucket
-from fedbucket.extraction.columns import build_schema, convert_rows
+from fedbucket.extraction.columns import RowConverter
 from fedbucket.extraction.database import Database
 from fedbucket.extraction.query import Query
+from fedbucket.extraction.session import read_quoting, read_warnings
+from fedbucket.extraction.special_values import keep_unreadable_times
+from fedbucket.extraction.statements import require_one_query
 from fedbucket.files import replacing
 from fedbucket.tables.provenance import QUERY_KEY
 
@@ -30,10 +33,11 @@ _GROUP_BYTES = 2**24  # of a row group, which a reader decodes at once
 
 @dataclass(frozen=True)
 class Extract:
-    """The size of a written table."""
+    """The size of a written table, and what its user should check."""
 
     rows: int
     columns: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
 
 
 def extract_table(
@@ -46,22 +50,30 @@ def extract_table(
         on_rows: called after each batch with the number of rows so far.
 
     Raises:
-        FedbucketError: the database, the query or the bucket failed.
+        FedbucketError: the text is not one query, or the database, the query or the bucket failed.
 
     Example:
         extract_table(Database.from_url("sqlite:///omop.db"), read_query(Path("cohort.sql")), "cohort.parquet")
     """
     with _publishing(out) as draft, database.connect() as connection:
+        require_one_query(query.text, connection.dialect.name, read_quoting(connection))
+        keep_unreadable_times(connection)
         if connection.dialect.name == "sqlite":
             _check_quoted_names(connection, query)
         options = {"stream_results": True, "no_parameters": True}
         with connection.exec_driver_sql(query.text, execution_options=options) as result:
             if not result.returns_rows:
                 raise FedbucketError("the query returns no table: expected one SELECT statement")
-            schema = build_schema(connection.dialect.name, result.cursor.description)
-            schema = schema.with_metadata({QUERY_KEY: query.sha256})
-            rows = _write_batches(draft, schema, _fetch_batches(result, schema), on_rows)
-    return Extract(rows, tuple(schema.names))
+            converter = RowConverter(connection.dialect.name, result.cursor.description)
+            schema = converter.schema.with_metadata({QUERY_KEY: query.sha256})
+            rows = _write_batches(draft, schema, _fetch_batches(result, converter), on_rows)
+        warnings = read_warnings(connection)
+    warnings += [
+        f"column {name!r}: {count:,} of {rows:,} values are infinite or invalid dates, and were written as missing"
+        for name, count in converter.dropped.items()
+        if count
+    ]
+    return Extract(rows, tuple(schema.names), tuple(warnings))
 
 
 def _check_quoted_names(connection: Connection, query: Query) -> None:
@@ -77,10 +89,10 @@ def _check_quoted_names(connection: Connection, query: Query) -> None:
             raise FedbucketError(f"the query failed: {error.orig}. {advice}") from None
 
 
-def _fetch_batches(result: CursorResult[Any], schema: Any) -> Iterator[Any]:
+def _fetch_batches(result: CursorResult[Any], converter: RowConverter) -> Iterator[Any]:
     size = _FIRST_ROWS
     while rows := result.fetchmany(size):
-        batch = convert_rows(rows, schema)
+        batch = converter.convert(rows)
         size = max(1, min(2 * size, _BATCH_BYTES * len(rows) // batch.nbytes))
         yield batch
 

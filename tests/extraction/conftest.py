@@ -4,12 +4,22 @@ import pytest
 from click.testing import CliRunner
 
 from fedbucket.commands import main
-from tests.support.databases import DIALECTS, ScratchDatabase
+from tests.support.databases import ALL_DIALECTS, DIALECTS, ScratchDatabase
 
 
 @pytest.fixture(params=DIALECTS)
 def database(request, tmp_path):
     return ScratchDatabase.create(request.param, tmp_path / "site.db")
+
+
+@pytest.fixture(params=ALL_DIALECTS)
+def any_database(request, tmp_path):
+    return ScratchDatabase.create(request.param, tmp_path / "site.db")
+
+
+@pytest.fixture
+def mariadb(tmp_path):
+    return ScratchDatabase.create("mariadb", tmp_path)
 
 
 @pytest.fixture

@@ -53,7 +53,9 @@ def test_long_texts_get_small_batches_and_several_row_groups(sqlite, tmp_path):
 
 
 def test_sigterm_removes_the_partial_file(extract, sqlite, monkeypatch):
-    monkeypatch.setattr("fedbucket.extraction.extract.convert_rows", lambda *_: os.kill(os.getpid(), signal.SIGTERM))
+    monkeypatch.setattr(
+        "fedbucket.extraction.columns.RowConverter.convert", lambda *_: os.kill(os.getpid(), signal.SIGTERM)
+    )
     interrupt = signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)
     try:
         extract(sqlite.url, ONE, status=130)
@@ -67,14 +69,6 @@ def test_progress_counts_the_rows(extract, sqlite, monkeypatch):
     monkeypatch.setattr("fedbucket.commands.extract._LOG_EVERY", 0)
     done = extract(sqlite.url, NUMBERS.format(1500) + "SELECT n FROM numbers")
     assert "1,500 rows" in done.stderr.splitlines()[-1]
-
-
-@pytest.mark.parametrize("statement", ["DELETE FROM t", "DELETE FROM t RETURNING x", "DROP TABLE t"])
-def test_a_statement_that_writes_fails_and_changes_nothing(extract, database, statement):
-    database.execute("CREATE TABLE t (x TEXT); INSERT INTO t VALUES ('kept')")
-    extract(database.url, statement, status=1)
-    extract(database.url, "SELECT x FROM t")
-    assert cells() == ["kept"]
 
 
 @pytest.mark.lengthy

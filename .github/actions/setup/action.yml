@@ -1,5 +1,5 @@
 name: Set up
-description: Install Python, Node and the programs of `make tools`. The runner's image has Chrome and gcloud.
+description: Install Python, Node, MariaDB and the programs of `make tools`. The runner's image has Chrome and gcloud.
 inputs:
   python:
     description: The Python version.
@@ -20,5 +20,7 @@ runs:
         init-shell: none
     - shell: bash
       run: |
+        sudo apt-get update -qq
+        sudo apt-get install -qq -y --no-install-recommends mariadb-server-core mariadb-client-core
         make tools
         echo "$PWD/.cache/tools/bin" >> "$GITHUB_PATH"
