@@ -81,7 +81,7 @@ class Connection:
         self._file = WatchedFile(path.absolute())
         self._participant = Participant(path)
         self.study = self._participant.choose_study(study)
-        self._report = lambda line: report(visible(f"{self.study}: {line}"))
+        self._report: Callable[[str], None] = lambda line: report(visible(f"{self.study}: {line}"))
         self._finished: Finished | None = None
         self._submitted: int | None = None
         self._rejected: set[int] = set()

@@ -12,7 +12,7 @@ from fedbucket.exchange.records import Receipt, Summary
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.wording import count, some
+from fedbucket.wording import some
 
 _REJECTION = ": rejected, "  # in the parent's log; the receipt has a line of its own
 
@@ -56,7 +56,8 @@ class Narrator:
             case keys.Receipt():
                 return self._describe_receipt(Receipt.from_bytes(self._parent.read(str(key)), str(key)))
             case keys.Summary():
-                return _describe_summary(Summary.from_bytes(self._parent.read(str(key)), str(key)))
+                summary = Summary.from_bytes(self._parent.read(str(key)), str(key))
+                return _describe_summary(summary, self._settings.asked)
         return None
 
     def _describe_ignored(self, key: keys.Answer) -> str | None:
@@ -81,9 +82,9 @@ class Narrator:
         return f"round {round_ + 1}/{self._settings.total_rounds}"
 
 
-def _describe_summary(summary: Summary) -> str:
+def _describe_summary(summary: Summary, asked: int) -> str:
     if summary.averaged:
-        return f"averaged {count(len(summary.averaged), 'update')}"
+        return f"averaged {len(summary.averaged)} of {asked} updates"
     reason = "stopped" if summary.finished == "stopped" else summary.void_because or "quorum"
     return f"void, so the weights stay unchanged: {VOID_REASONS[reason]}"
 

@@ -1,0 +1,78 @@
+"""No upload vanishes: the parent's log and `status` name it, with the expected key."""
+
+import pytest
+
+from fedbucket.aggregator import rounds
+from fedbucket.aggregator.stray_uploads import MAX_NAMES, StrayLog, find_stray_uploads
+from fedbucket.exchange import keys
+from fedbucket.exchange.stores import open_store
+from fedbucket.exchange.triggers import dispatch
+from fedbucket.exchange.triggers.events import ObjectCreated
+from tests.connection.federation import Federation, must
+from tests.support.member_folders import MemberFolders, read_json
+
+
+def upload(bucket, name):
+    path = bucket.root / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(b"weights")
+
+
+def trigger(bucket, names):
+    parent = rounds.Parent(bucket, open_store, 0)
+    side = dispatch.Side(
+        None, "gs://b", lambda event: rounds.handle(parent, event), print, report_stray=StrayLog(bucket).check_object
+    )
+    dispatch.on_object(
+        "gs", lambda: [ObjectCreated("b", name, "") for name in names], lambda: rounds.STEPS, lambda: side
+    )
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "weights.safetensors",
+        "0.safetensors",
+        "000000.npz",
+        "000001.safetensors",
+        "my weights (é).pt",
+        "old/000000.safetensors",
+    ],
+)
+def test_the_function_the_polling_parent_and_status_give_the_expected_key(tmp_path, caplog, name):
+    bucket = Federation(tmp_path).bucket
+    upload(bucket, f"loop/updates/north/{name}")
+    trigger(bucket, [f"loop/updates/north/{name}"])
+    by_event = caplog.text
+    caplog.clear()
+    must("parent", "run", "--parent", bucket.url, "--once")
+    for output in (by_event, caplog.text, must("status", bucket.url)):
+        assert name in output
+        assert "expected the key loop/updates/north/000000.safetensors" in output
+
+
+def test_the_output_is_bounded_and_stays_text(tmp_path, caplog):
+    bucket = Federation(tmp_path).bucket
+    names = [f"loop/updates/north/\x1b[2J\n{'x' * 200}{number}" for number in range(100)]
+    names += [f"loop/updates/Stranger{number}/file" for number in range(100)]
+    for name in names:
+        upload(bucket, name)
+    trigger(bucket, names)
+    assert 2 <= len(caplog.messages) <= 2 * MAX_NAMES
+    assert all(message.isprintable() for message in caplog.messages)
+    assert len(must("status", bucket.url)) < 1500
+    assert [each["count"] for each in read_json("status", bucket.url)["misnamed_uploads"]] == [100, 100]
+
+
+def test_a_consortium_names_an_update_outside_its_study_but_none_of_its_own_objects(tmp_path, caplog):
+    members = MemberFolders(tmp_path)
+    members.start("first")
+    for client in ("alder", "birch"):
+        members.approve(client)
+    members.step(2)
+    members.start("second")
+    upload(members.bucket, keys.probe("grove/updates/alder/", "abc"))
+    assert [find_stray_uploads(members.bucket, f"grove.{study}") for study in ("first", "second")] == [[], []]
+    upload(members.bucket, "grove/updates/alder/000000.safetensors")
+    trigger(members.bucket, ["grove/updates/alder/000000.safetensors"])
+    assert "expected the key grove/updates/alder/first/000000.safetensors" in caplog.text

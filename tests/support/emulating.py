@@ -1,0 +1,60 @@
+"""`fedbucket emulate` in a process of its own."""
+
+import os
+import signal
+import subprocess
+import time
+import uuid
+from contextlib import suppress
+from pathlib import Path
+
+from tests.support.patience import PATIENCE
+
+
+class Emulating:
+    """Runs the command within its context, with its output in a file."""
+
+    def __init__(self, command, folder, environment=os.environ):
+        self._mark = uuid.uuid4().hex  # every descendant inherits it
+        self._log = folder / f"{self._mark}.log"
+        with self._log.open("w") as log:
+            environment = {**environment, "EMULATING": self._mark}
+            self.process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.process.kill()
+        self.process.wait()
+
+    @property
+    def output(self):
+        return self._log.read_text()
+
+    def wait_until(self, holds):
+        end = time.monotonic() + PATIENCE
+        while self.process.poll() is None and time.monotonic() < end and not holds(self.output):
+            time.sleep(0.1)
+        assert holds(self.output), self.output
+
+    def wait_for(self, text):
+        self.wait_until(lambda output: text in output)
+
+    def stop(self, number=signal.SIGINT):
+        """Return the exit status, once no process is left."""
+        self.process.send_signal(number)
+        status, end = self.process.wait(PATIENCE), time.monotonic() + 30
+        while self.list_processes() and time.monotonic() < end:
+            time.sleep(0.1)
+        assert self.list_processes() == []
+        assert "Traceback" not in self.output, self.output
+        return status
+
+    def list_processes(self):
+        processes = []
+        for path in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if self._mark.encode() in (path / "environ").read_bytes():
+                    processes.append(int(path.name))
+        return processes
