@@ -62,6 +62,7 @@ nav:
           - docs/how-to/use-a-model.md
           - docs/how-to/publish.md
       - ML engineer:
+          - docs/tutorial/the-loop-by-hand.md
           - docs/how-to/pytorch-task.md
           - docs/how-to/own-training-loop.md
           - docs/how-to/other-frameworks.md

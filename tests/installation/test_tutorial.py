@@ -1,0 +1,48 @@
+"""The tutorial "The loop by hand", from the wheel and in an empty folder, in both clouds."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from fedbucket.emulators.azure_tools import find_azurite
+from tests.support.checkout import ROOT
+from tests.support.tutorial import Reader
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def installed(install):
+    environment = install("emulators,local")
+    environment.python("-m", "pip", "install", "--quiet", "--constraint", ROOT / "constraints.txt", "safetensors")
+    return environment
+
+
+def install_azure_tools(installed, cache):
+    """Do what the error message says. Azurite is linked into the folder that it names, instead of downloaded again."""
+    if find_azurite() is None:
+        pytest.skip("Azurite is not installed: make azurite")
+    installed.fedbucket("new", "lacking")
+    error = installed.fedbucket(
+        "emulate", "lacking/federation.toml", "--cloud", "azure", fails=True, XDG_CACHE_HOME=cache
+    )
+    for command in re.findall(r".* -m pip install .*", error):
+        subprocess.run(["bash", "-ec", command], check=True, capture_output=True)
+    folder = Path(re.search(r"npm install --prefix (\S+)", error)[1])
+    folder.parent.mkdir(parents=True)
+    folder.symlink_to(ROOT / ".cache/azurite")
+
+
+@pytest.mark.parametrize("cloud", ["gcp", "azure"])
+def test_the_tutorial_prints_what_it_shows(installed, cloud, tmp_path, tmp_path_factory):
+    cache = str(tmp_path_factory.mktemp("cache"))
+    if cloud == "azure":
+        install_azure_tools(installed, cache)
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
+    own = {"PATH": f"{installed.environment / 'bin'}{os.pathsep}{os.environ['PATH']}", "XDG_CACHE_HOME": cache}
+    with Reader(tmp_path, inherited | own, cloud) as reader:
+        reader.follow()
+    assert {page.parent.name for page in tmp_path.glob("runs/*/report.html")} == {"loop", "demo", "plain"}
