@@ -49,7 +49,7 @@ class LocalCloud:
     def __init__(
         self, folder: FederationFolder, cloud: Cloud, run: EmulatedRun, init: Path | None, say: Callable[[str], None]
     ) -> None:
-        self._placement = Placement(folder, cloud, (cloud,), has_own_hardware=False, parent_name=EMULATED_BUCKET)
+        self._placement = Placement(folder, cloud, clouds=(cloud,), has_own_hardware=False, parent_name=EMULATED_BUCKET)
         self.federation, self._model = prepare_run(self._placement, run, init, say)
         self.variables: dict[str, str] = {}
         self._run, self._say = run, say

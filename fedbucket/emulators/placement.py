@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from itertools import cycle
 from pathlib import Path
 from typing import Literal
@@ -34,6 +34,7 @@ class Placement:
 
     federation: FederationFolder
     parent: Cloud
+    _: KW_ONLY
     clouds: tuple[Cloud, ...] = ("gcp", "azure")
     has_own_hardware: bool = True
     parent_name: str = "parent"

@@ -89,7 +89,7 @@ def _choose_placement(folder: FederationFolder, parent: Cloud, progress: Progres
     if not list_missing_tools():
         return Placement(folder, parent)
     progress.note("no client runs in Azure, whose tools are not installed: `--emulators azure` names them")
-    return Placement(folder, parent, ("gcp",))
+    return Placement(folder, parent, clouds=("gcp",))
 
 
 def _run_to_end(placement: Placement, run: EmulatedRun, model: bytes, watch: Watch, chaos: int | None) -> None:
