@@ -5,7 +5,8 @@ where the unit is replaced). This tries the noise, at the very limit that the cl
 
 Training, for unit example: a client trains on neighbouring data, one row less or another, from weights that a hostile
 parent would choose (`learners.neural.audit_probes`). This tries the limit itself: whether a row moves what is released
-by no more than is claimed. The weights are those, of many, under which the worlds lie furthest apart.
+by no more than is claimed. The weights are those, of many, under which the worlds lie furthest apart. The
+general path has a game of its own, with models that try to remember a row.
 
 The update is read back from the parent bucket, as the parent would read it. Its score is its inner product with the
 difference of the worlds, which is their likelihood ratio.
@@ -36,7 +37,7 @@ from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores.memory import MemoryStore
 from fedbucket.exchange.weights import layout
-from fedbucket.learners.neural.audit_probes import Probe, neighbours, one_thread, probes
+from fedbucket.learners.neural.audit_probes import Probe, neighbours, one_thread, probes, stateful_probes
 from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import arrays_of, floating
@@ -45,6 +46,7 @@ log = logging.getLogger(__name__)
 
 _DIMENSION = 64  # the guarantee does not depend on it; small is fast
 _ROWS = 128  # of the data that probes are trained on
+_GENERAL_ROWS = 32  # on the general path, which takes longer per row
 _PROBES = 24  # tried before the game
 _TRAININGS = 100  # in each world, at least: fewer could refute little at a confidence of 99.99 %
 _BEYOND = 10.0  # a canary that is clipped is sent this many times as long
@@ -57,7 +59,7 @@ def audit_round(
 
     Args:
         trials: runs in each of the two worlds with a canary; a tenth of them, but at least 100, train.
-        confidence: with which both bounds hold together; half of the rest goes to either.
+        confidence: with which all bounds hold together; half of the rest goes to the canaries.
         normals: where the mechanism's noise comes from.
         uniforms: where training's own secrets come from.
 
@@ -77,10 +79,15 @@ def audit_round(
         from fedbucket.audit.masked import audit_sum  # here and not above: few federations need its library
 
         found = audit_sum(mechanism, client, trials, each, normals)
-    trained, trainings = None, max(_TRAININGS, trials // 10)
+    trained, general, trainings = None, None, max(_TRAININGS, trials // 10)
     if _trains_networks(mechanism):
         with one_thread():
-            trained = audit(_training(mechanism, client, normals, uniforms), trainings, delta, each, gaussian=single)
+            hostile = list(probes(_ROWS, _PROBES, seed=int(uniforms(1)[0] * 2.0**53)))
+            games = (
+                _training(mechanism, client, chosen, normals, uniforms)
+                for chosen in (hostile, list(stateful_probes(_GENERAL_ROWS)))
+            )
+            trained, general = (audit(game, trainings, delta, (1 + each) / 2, gaussian=single) for game in games)
     claimed, alone = epsilon([mechanism.event], delta), epsilon_without_masks([mechanism.event], delta)
     return Audited(
         mechanism.privacy.unit,
@@ -92,6 +99,7 @@ def audit_round(
         trained,
         trainings,
         alone,
+        trained_general=general,
     )
 
 
@@ -120,18 +128,19 @@ def _trains_networks(mechanism: Mechanism) -> bool:
     return mechanism.privacy.unit == "example" and one_step
 
 
-def _training(mechanism: Mechanism, client: str, normals: Source, uniforms: Source) -> Callable[[bool], float]:
+def _training(
+    mechanism: Mechanism, client: str, chosen: list[Probe], normals: Source, uniforms: Source
+) -> Callable[[bool], float]:
     """Return the game under the probe that separates the two worlds most, as an attacker finds it beforehand."""
-    mechanism = _on_few_rows(mechanism, client)
-    chosen = probes(_ROWS, _PROBES, seed=int(uniforms(1)[0] * 2.0**53))
+    mechanism = _on_few_rows(mechanism, client, len(chosen[0].inputs))
     worlds = [_World(mechanism, client, probe, normals, uniforms) for probe in chosen]
     found = max(worlds, key=lambda world: np.linalg.norm(world.apart))
     return lambda present: float(found.released(present) @ found.apart)
 
 
-def _on_few_rows(mechanism: Mechanism, client: str) -> Mechanism:
+def _on_few_rows(mechanism: Mechanism, client: str, rows: int) -> Mechanism:
     """Return the mechanism as it is for a client with few rows: z, and so what is claimed, does not depend on them."""
-    roster = tuple(entry.model_copy(update={"examples": _ROWS, "key": None}) for entry in mechanism.settings.client)
+    roster = tuple(entry.model_copy(update={"examples": rows, "key": None}) for entry in mechanism.settings.client)
     # Masks change nothing of what is learned, and one update is all that training is tried by.
     settings = mechanism.settings.model_copy(update={"client": roster, "secure_aggregation": None})
     found = mechanism_of(FederationSettings.from_bytes(settings.to_bytes(), settings.name), client)
@@ -178,7 +187,7 @@ class _World:
 def _noise_of_a_step(mechanism: Mechanism) -> float:
     """Return the sd that one whole step of DP-SGD would add to each weight."""
     noise = mechanism.sensitivity * mechanism.event.noise_multiplier
-    return mechanism.settings.train.learning_rate * noise / _ROWS
+    return mechanism.settings.train.learning_rate * noise / mechanism.entry.examples
 
 
 def _given(task: Task, *_: object) -> Task:

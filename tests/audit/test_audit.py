@@ -7,6 +7,7 @@ from fedbucket.audit import one_round as played
 from fedbucket.audit.one_round import Audited, audit_round
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.neural import private_steps, private_training
+from fedbucket.learners.neural.per_example.general_path import GeneralPath
 from tests.support.clipped import in_order
 from tests.support.private import MECHANISMS
 from tests.support.settings import federation_settings
@@ -46,6 +47,20 @@ def test_with_slots_the_claim_stands_whatever_the_weights():
     found = audited(one_round())
     assert found.trained is not None
     assert found.kept
+
+
+@pytest.mark.lengthy
+def test_without_restoring_the_model_the_audit_refutes_the_general_path(monkeypatch: pytest.MonkeyPatch):
+    def keep_state(self, function, row, key):
+        self.model.zero_grad()
+        return function(*row)
+
+    monkeypatch.setattr(played, "_PROBES", 1)
+    monkeypatch.setattr(played, "_ROWS", 16)
+    monkeypatch.setattr(GeneralPath, "run", keep_state)
+    found = audited(one_round(epsilon=2.0))
+    assert found.trained.epsilon <= found.claimed < found.trained_general.epsilon
+    assert not found.kept
 
 
 SAMPLED = {

@@ -25,8 +25,9 @@ from fedbucket.exchange.stores import Store
 from fedbucket.exchange.stores.memory import MemoryStore
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.exchange.weights import layout
+from fedbucket.learners.neural.collation import load_batches
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
-from fedbucket.learners.neural.training import _batches
+from fedbucket.learners.neural.training import _Remaining
 from tests.learners.neural.tasks import make_task
 from tests.support.buckets import Bucket, Clock, contents
 from tests.support.federation import TIME_LIMIT, Federation
@@ -268,7 +269,10 @@ def test_the_order_of_batches_is_that_of_torch():
     loader = DataLoader(dataset, 4, shuffle=True, generator=theirs)
     for skip, drop_last in ((0, False), (0, False), (2, False), (3, False), (0, True)):
         expected = [batch[0].tolist() for batch in loader][skip : 2 if drop_last else 3]
-        assert [batch.inputs.tolist() for (batch,) in _batches(task, dataset, 4, ours, skip, drop_last)] == expected
+        batches = load_batches(
+            task, dataset, batch_sampler=_Remaining(dataset, 4, ours, skip, drop_last), generator=ours
+        )
+        assert [batch.inputs.tolist() for (batch,) in batches] == expected
 
 
 # Noise.

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from fedbucket.learners.neural import training
+from fedbucket.learners.neural import correct_count
 from fedbucket.learners.neural.per_example import clipped_sum as example_level
 from fedbucket.learners.neural.per_example.slots import Slots, seated
 
@@ -22,7 +22,7 @@ def uneven_rounding(wanted: bool = True) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if wanted:
             patch.setattr(example_level, "seated", _seated_unevenly)
-            patch.setattr(training, "seated", _seated_unevenly)
+            patch.setattr(correct_count, "seated", _seated_unevenly)
         yield
 
 

@@ -154,6 +154,7 @@ class FederationSettings(Message):
                 f"train.momentum: applies only to sgd, expected 0 with {self.train.optimizer}, got "
                 f"{self.train.momentum:g}"
             )
+        yield from self.train.list_conflicts(self.guarantee.unit if self.guarantee else None)
         if self.train.warmup_rounds >= self.rounds:
             yield f"train.warmup_rounds: expected fewer than the {self.rounds} rounds, got {self.train.warmup_rounds}"
         if self.stop.patience is not None and self.metrics.share == "none":

@@ -1,5 +1,6 @@
 """The `[train]` section: local training in one round."""
 
+from collections.abc import Iterator
 from math import cos, pi
 from typing import Annotated, Literal, Self
 
@@ -9,6 +10,7 @@ from fedbucket.exchange.documents import Document
 from fedbucket.exchange.settings.fields import Count, Positive
 
 OptimizerName = Literal["sgd", "adam", "adamw"]
+BatchNormChoice = Literal["auto", "stored", "group"]
 
 
 class TrainSettings(Document):
@@ -32,6 +34,19 @@ class TrainSettings(Document):
     """How the learning rate falls towards 0 over the rounds after the warm-up."""
     warmup_rounds: Annotated[int, Field(ge=0)] = Field(0, exclude_if=lambda rounds: rounds == 0)
     """The first rounds, over which the learning rate rises linearly."""
+    micro_batch: Count | None = Field(None, exclude_if=lambda size: size is None)
+    """A step's gradient is accumulated over at most so many examples at a time; None computes it at once."""
+    precision: Literal["full", "bfloat16"] = Field("full", exclude_if=lambda kind: kind == "full")
+    """With "bfloat16", forward passes run under autocast. The weights keep their dtype."""
+    batch_norm: BatchNormChoice = Field("auto", exclude_if=lambda choice: choice == "auto")
+    """Under differential privacy: stored statistics, GroupNorm, or the former where they are trained."""
+
+    def list_conflicts(self, unit: str | None) -> Iterator[str]:
+        """Yield the settings that would have no effect under a unit of privacy; None stands for no privacy."""
+        if unit == "example" and self.micro_batch is not None:
+            yield 'train.micro_batch: does not apply to unit "example": set micro_batch in client.toml instead'
+        if unit == "example" and self.precision != "full":
+            yield 'train.precision: expected "full" with unit "example", whose gradients are clipped one by one'
 
     @property
     def has_schedule(self) -> bool:

@@ -11,7 +11,7 @@ A module finds the federation's [table] as its global TABLE, before any of its c
 import random  # noqa: TID251 - seeded for the task; nothing is drawn here
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import isfinite
 from pathlib import Path
@@ -25,6 +25,7 @@ from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.arrays.weights import Weights, as_weights, conform_weights, list_non_finite
+from fedbucket.learners.tasks.child_processes import ImportedTask, record_import, share_with_children
 from fedbucket.learners.tasks.code import blame_task, derive_seed, read_task
 from fedbucket.results.scores import Scores
 
@@ -38,10 +39,12 @@ class ArrayTask:
 
     Attributes:
         path: where its code is, for messages.
+        imported: what a spawned process needs to import it; None for a task of functions.
     """
 
     path: Path
     module: ModuleType
+    imported: ImportedTask | None = field(default=None, compare=False, repr=False)
 
     def initial_weights(self, seed: int) -> Weights:
         """Return the weights of global model 0, for the federation's `train.seed`."""
@@ -75,7 +78,7 @@ class ArrayTask:
         train = settings.train.for_round(round_, settings.rounds)
         config = {name: getattr(train, name) for name in type(train).model_fields} | {"round": round_, "seed": seed}
         _seed_globals(seed)
-        with self.running("train()"):
+        with share_with_children(self.imported), self.running("train()"):
             trained = as_weights(self.module.train(_copy(weights), source, config), f"{self.path}: train()")
             return conform_weights(
                 trained,
@@ -142,7 +145,7 @@ def load_array_task(path: Path, table: Table | None = None, approved_sha256: str
         source.run(module)
     if missing := [name for name in _REQUIRED if not callable(getattr(module, name, None))]:
         raise TaskError(f"{path}: expected functions initial_weights() and train(); {' and '.join(missing)} missing")
-    return task
+    return replace(task, imported=record_import(source, table, module))
 
 
 def array_task_of(functions: Mapping[str, Callable[..., Any]]) -> ArrayTask:

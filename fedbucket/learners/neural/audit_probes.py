@@ -82,6 +82,38 @@ def probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
         yield Probe(nn.Sequential(body, head), kinds[order], torch.randint(2, (_KINDS,), generator=generator)[order])
 
 
+def stateful_probes(rows: int) -> Iterator[Probe]:
+    """Yield probes of the general path, in which the first row tries to reverse the gradients of all later ones."""
+    inputs = -torch.ones(rows, 1)
+    inputs[0] = 1.0
+    for place in ("attribute", "buffer", "weight", "hook"):
+        yield Probe(_Remembering(place), inputs, torch.zeros(rows, dtype=torch.int64))
+
+
+class _Remembering(nn.Module):
+    """Changes the sign of its outputs after a positive input. It branches on a value, so it is never vectorised."""
+
+    def __init__(self, place: str) -> None:
+        super().__init__()
+        self.place, self.attribute = place, 1.0
+        self.scores, self.weight = nn.Parameter(torch.zeros(2)), nn.Parameter(torch.ones(1))
+        self.buffer = nn.Buffer(torch.ones(1), persistent=False)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        sign = self.attribute * self.buffer * self.weight.detach()
+        if inputs.sum() > 0:
+            self._remember()
+        return _MAGNIFIED * sign * inputs * (self.scores - self.scores.detach())
+
+    def _remember(self) -> None:
+        if self.place == "attribute":
+            self.attribute = -1.0
+        elif self.place == "hook":
+            self.register_forward_pre_hook(lambda _, args: (torch.ones_like(args[0]),))
+        else:
+            getattr(self, self.place).data.neg_()
+
+
 def residues(features: Tensor, outputs: int, generator: torch.Generator, scale: float = _MAGNIFIED) -> Tensor:
     """Return weights (outputs, d) under which all `features` (n, d), n < d, give 0, but for what is rounded off."""
     span = torch.linalg.qr(features.double().T).Q

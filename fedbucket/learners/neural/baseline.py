@@ -11,6 +11,7 @@ from torch.utils.data import ConcatDataset, Dataset
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpoint, Checkpointer
 from fedbucket.exchange.errors import TrainingPaused
 from fedbucket.exchange.settings import DpSgdPrivacy, FedAdaptive, FederationSettings, TrainSettings
+from fedbucket.learners.neural.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.frozen_weights import frozen
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import derive_seed, fit
@@ -86,11 +87,13 @@ def train_to_convergence(
         try:
             loss = fit(task, module, dataset, train, order, _EPOCHS_AT_A_TIME, device, stops)[-1]
         except TrainingPaused:
+            refresh_buffers(module)
             return module
         if not loss < (best * (1 - _PROGRESS) if task.has_own_loss else best - _PROGRESS):
             break
         best, weights = loss, _copy_trained(module)
     module.load_state_dict(weights, strict=False)
+    refresh_buffers(module)
     return module
 
 

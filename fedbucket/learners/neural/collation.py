@@ -10,7 +10,6 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset, default_collate
 
-from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.learners.neural.batches import batches, in_memory
 from fedbucket.learners.neural.structures import (
     call_model,
@@ -62,17 +61,12 @@ def load_row(task: Task, dataset: Dataset[Any], index: int) -> Batch:
     """Return one example as a batch of its own, so that its padding depends on no other row.
 
     If collate() makes several rows of it, they are a `RowGroup`: they have one loss and one gradient.
-
-    Raises:
-        UnsupportedModel: the batch holds anything but tensors.
     """
     with task.blamed("data()"):
-        (batch,) = collate_examples(task, [dataset[index]])
-    if others := [leaf for leaf in list_leaves(batch[:2]) if not isinstance(leaf, Tensor)]:
-        raise UnsupportedModel(
-            f'{task.path}: unit "example" expects only tensors in a batch, and collate() gave a '
-            f'{type(others[0]).__name__}: convert it to a tensor, or use unit = "client"'
-        )
+        example = dataset[index]
+        if not task.has_own_collate and _is_pair_of_tensors(example):  # the usual case, in a quarter of the time
+            return Batch(torch.stack([example[0]]), torch.stack([example[1]]), 1)
+        (batch,) = collate_examples(task, [example])
     if is_single_row(batch):
         return batch
     return Batch(group_rows(batch.inputs), group_rows(batch.targets), 1)
@@ -92,6 +86,10 @@ def compute_loss(task: Task, module: Module, parts: Sequence[Batch], device: str
         return task.loss(*join_rows(pairs))
     losses = [task.loss(*pair) * part.rows for pair, part in zip(pairs, parts, strict=True)]
     return torch.stack(losses).sum() / sum(part.rows for part in parts)
+
+
+def _is_pair_of_tensors(example: Any) -> bool:
+    return type(example) is tuple and tuple(map(type, example)) == (Tensor, Tensor)
 
 
 def _lists_as_tensors(value: Any) -> Any:

@@ -12,7 +12,15 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.records import Metrics
 from fedbucket.learners.neural.classes import IGNORED, predicts_next_token, tally_rows
 from fedbucket.learners.neural.collation import Batch, collate_examples, load_batches
-from fedbucket.learners.neural.structures import call_model, join_rows, list_tensors, map_tensors, to_device
+from fedbucket.learners.neural.structures import (
+    call_model,
+    count_rows,
+    join_rows,
+    list_tensors,
+    map_tensors,
+    mark_row_lists,
+    to_device,
+)
 from fedbucket.learners.neural.task import Task
 
 _FEWEST, _MOST = 16, 1024  # examples that are evaluated at a time
@@ -51,13 +59,43 @@ def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) 
     """Return the outputs of `module` for all of `dataset`, and the targets, on the CPU; raises TaskError.
 
     Where rows differ in length, outputs are padded with 0, and integer targets with -100.
+    Lists with one entry per example are concatenated.
     """
-    outputs, targets = [], []
-    for batch, output in run_batches(task, module, dataset, device):
-        outputs.append(map_tensors(Tensor.cpu, _without_cache(output)))
-        targets.append(batch.targets)
+    pairs, rows = _collect_batches(task, module, dataset, device)
+    if len(set(rows)) == 1 and not all(isinstance(each, Tensor) for each in pairs[0]):
+        # Only a batch of another size tells a list of rows from a list of several outputs.
+        others, other_rows = _collect_other_size(task, module, dataset, device, rows[0])
+    else:
+        others, other_rows = [], []
     with task.blamed("evaluation"):
-        return join_rows(outputs), join_rows(targets, IGNORED)
+        outputs, targets = (
+            [mark_row_lists(rows + other_rows, *parts), *parts[1 : len(rows)]]
+            for parts in zip(*pairs, *others, strict=True)
+        )
+        if not count_rows(targets[0]) and len(rows) > 1:
+            raise TaskError(
+                f"{task.path}: collate() gives a {type(targets[0]).__name__} as the targets, which cannot be joined "
+                "across batches: expected tensors, such as a graph's y, or a list with one entry per example"
+            )
+        return join_rows(outputs, rows=rows), join_rows(targets, IGNORED)
+
+
+def _collect_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[list[Any], list[int]]:
+    """Return the output and the targets of each batch, and the batches' sizes."""
+    pairs, rows = [], []
+    for batch, output in run_batches(task, module, dataset, device):
+        pairs.append((map_tensors(Tensor.cpu, _without_cache(output)), batch.targets))
+        rows.append(batch.rows)
+    return pairs, rows
+
+
+def _collect_other_size(
+    task: Task, module: Module, dataset: Dataset[Any], device: str, size: int
+) -> tuple[list[Any], list[int]]:
+    with task.blamed("evaluation"), torch.no_grad():
+        batch, *_ = collate_examples(task, [dataset[0]] * (2 if size == 1 else 1))
+        output = call_model(module, to_device(batch.inputs, device))
+    return [(_without_cache(output), batch.targets)], [batch.rows]
 
 
 def tally_split(

@@ -1,17 +1,31 @@
 """Global model 0 of a PyTorch task: from its seed, from a weight file or from a PEFT adapter."""
 
+import logging
 from pathlib import Path
 
 from fedbucket.exchange.errors import InvalidTensorFile
 from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.local_training import initial_model
 from fedbucket.learners.neural.peft_adapters import is_personalized, load_adapter
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.tasks.initial_weights import find_adapter, given_weights, refuse_other_base
+from fedbucket.learners.tasks.normalisation import count_treatments, describe_treatments
+
+log = logging.getLogger(__name__)
 
 
 def first_model_of(task: Task, settings: FederationSettings, given: Path | None = None) -> bytes:
     """Return global model 0; raises TaskError if `given` has the weights of another model."""
+    model = _build_first_model(task, settings, given)
+    treatments = count_treatments(layout.layout_of(model).tensors, keeps_statistics=settings.guarantee is not None)
+    if treatments:
+        advice = " Load the result with fedbucket.load, which converts the model." if "group" in treatments else ""
+        log.warning("note: %s%s", describe_treatments(treatments), advice)
+    return model
+
+
+def _build_first_model(task: Task, settings: FederationSettings, given: Path | None) -> bytes:
     if given is None:
         return initial_model(task, settings)
     if (adapter := find_adapter(given)) is not None:

@@ -16,6 +16,7 @@ from torch.nn import Module
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.visible import visible
 from fedbucket.exchange.weights import layout
+from fedbucket.learners.neural.keras_models import SEED_NAME
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.tensor_digests import checksum_of, has_values
 from fedbucket.learners.neural.tensor_digests import digest_of as digest_of
@@ -78,7 +79,8 @@ def watch_frozen(task: Task, module: Module) -> Iterator[None]:
     """Raise TaskError if a weight that is frozen now has another value after the context; warn of a new weight."""
     # An embedding with max_norm rescales the rows that it looks up, in every round alike: nothing is lost.
     rescaled = {f"{name}.weight".lstrip(".") for name, layer in module.named_modules() if getattr(layer, "max_norm", 0)}
-    before = {name: checksum_of(tensor) for name, tensor in frozen(module).items() if name not in rescaled}
+    watched = {name: tensor for name, tensor in frozen(module).items() if not name.endswith(SEED_NAME)}
+    before = {name: checksum_of(tensor) for name, tensor in watched.items() if name not in rescaled}
     names = dict(module.named_parameters(remove_duplicate=False)).keys()
     yield
     after = dict(module.named_parameters(remove_duplicate=False))

@@ -1,7 +1,8 @@
 """One round of local training, and the first model."""
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sized
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sized
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, cast
@@ -27,10 +28,15 @@ from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import task_file
+from fedbucket.learners.neural.accumulation import limit_micro_batch
+from fedbucket.learners.neural.batch_norm import convert_batch_norms, hold_statistics
 from fedbucket.learners.neural.batches import in_memory
+from fedbucket.learners.neural.correct_count import count_correct
 from fedbucket.learners.neural.data_checks import misfit
+from fedbucket.learners.neural.derived_buffers import list_spectral_vectors
 from fedbucket.learners.neural.examples import NoExamples, notes, refuse_leaking_split, training_data
-from fedbucket.learners.neural.frozen_weights import base_of, digest_of, frozen, refuse_replaced_base, watch_frozen
+from fedbucket.learners.neural.frozen_weights import base_of, digest_of, frozen, watch_frozen
+from fedbucket.learners.neural.model_building import build_global_model
 from fedbucket.learners.neural.model_checks import (
     drop_undefined_metrics,
     is_finite,
@@ -42,22 +48,23 @@ from fedbucket.learners.neural.model_checks import (
 from fedbucket.learners.neural.peft_export import warn_of_failing_export
 from fedbucket.learners.neural.peft_models import has_adapter
 from fedbucket.learners.neural.per_example.non_raising import quietly
+from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.slots import enough_slots, random_slots
 from fedbucket.learners.neural.per_example.supported_layers import start_training
-from fedbucket.learners.neural.preflight import check_own_training, check_rows, check_task
+from fedbucket.learners.neural.preflight import check_order, check_own_training, check_rows, check_task
 from fedbucket.learners.neural.private_training import Examples, private_rows, refuse_unfit_model, train_privately
 from fedbucket.learners.neural.task import Load, Task, first, load_task, seed_torch
 from fedbucket.learners.neural.tensor_digests import checksum_of
-from fedbucket.learners.neural.training import count_correct, derive_seed, evaluate, fit, seed_secretly
+from fedbucket.learners.neural.training import derive_seed, evaluate, fit, seed_secretly
 from fedbucket.learners.neural.weights import (
     arrays_of,
     fitted,
     floating,
-    load_into,
     refuse_changed_base,
     tied,
     views_of,
 )
+from fedbucket.learners.tasks.normalisation import GROUPS
 
 log = logging.getLogger(__name__)
 
@@ -80,21 +87,24 @@ def initial_model(
     """
     seed = settings.train.seed
     module = task.model(derive_seed(seed, "initial weights"))
-    if (mechanism := mechanism_of(settings, settings.roster[0])) is not None:
-        refuse_unfit_model(task, module, mechanism)
     base = base_of(task, module, derive_seed(seed, "other weights"))
     metadata = {"federation": settings.name, "round": "0"} | ({BASE: digest_of(base)} if base else {})
-    buffers = floating(module).keys() - dict(module.named_parameters(remove_duplicate=False)).keys()
-    metadata |= name_buffers(settings, buffers)
     if load is not None:
         before = {name: checksum_of(tensor) for name, tensor in base.items()}
         load(module)
         after = frozen(module)
         refuse_changed_base(task.path, [name for name in base if checksum_of(after[name]) != before[name]])
-    state = {name: tensor for name, tensor in module.state_dict().items() if name not in base}
-    weights = views_of(state) if given is None else fitted(module, given, task.path, base)
+    if given is not None:
+        fitted(module, given, task.path, base)
+    left_out = set(base)
+    if (mechanism := mechanism_of(settings, settings.roster[0])) is not None:
+        convert_batch_norms(module, settings.train.batch_norm)
+        refuse_unfit_model(task, module, mechanism)
+        left_out |= list_spectral_vectors(module)  # no round would update them, and stale ones give a wrong model
     refuse_non_finite_weights(module)
-    return layout.dump(weights, metadata)
+    weights = views_of({name: tensor for name, tensor in module.state_dict().items() if name not in left_out})
+    buffers = floating(module).keys() - dict(module.named_parameters(remove_duplicate=False)).keys() - left_out
+    return layout.dump(weights, metadata | name_buffers(settings, buffers))
 
 
 class LocalTraining:
@@ -133,6 +143,7 @@ class LocalTraining:
         self._uniforms = uniforms
         self._load = load
         self._tasks: dict[tuple[str, str], Task] = {}
+        self._verdicts: defaultdict[Hashable, dict[Hashable, bool]] = defaultdict(dict)
         self._keeps = keeps
         self._kept: dict[str, Dataset[Any]] = {}
 
@@ -179,15 +190,17 @@ class LocalTraining:
         check_device(self._settings.device, self._settings.id)
         task, source = self._task(agreed(self._settings, settings.name), settings), self._source()
         refuse_rows_out_of_sight(task, settings)
+        everything = None if task.trains_itself else self._everything(task, source, settings)
+        if everything is not None:
+            check_order(task, everything, settings, self._settings.device)
         module = task.model(0)
         shapes = {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}
         base = digest_of(still) if (still := frozen(module)) else None  # before rows go through it, and may change it
-        everything = None if task.trains_itself else self._everything(task, source, settings)
         found = [] if everything is None else self._look_at_rows(task, module, source, everything, settings)
         is_adapted = has_adapter(module)
         del module, still  # the other checks build their own, and a base may be large
         if everything is None:
-            check_own_training(task, source, settings)
+            found += check_own_training(task, source, settings)
         else:
             found += self._try_training(task, everything, settings)
         if is_adapted:
@@ -204,6 +217,7 @@ class LocalTraining:
         refuse_undeclared_rows(task, len(cast(Sized, everything)), settings, self._settings.id)
         found = notes(task, source, everything, settings, settings.declared(self._settings.id))
         if (mechanism := mechanism_of(settings, self._settings.id)) is not None:
+            convert_batch_norms(module, settings.train.batch_norm)
             refuse_unfit_model(task, module, mechanism)
         return found
 
@@ -219,15 +233,16 @@ class LocalTraining:
         settings, mechanism = assignment.settings, assignment.mechanism
         refuse_rows_out_of_sight(task, settings)
         metrics, correct = self._evaluate(task, source, settings, assignment.model)
-        module = _global_model(task, assignment.model)  # only now, so that one base is in memory at a time
+        module, own = self._build_model(task, settings, assignment.model)  # only now: one base is in memory at a time
         # Whoever mends the task, or has other data, begins anew.
         examples = len(cast(Sized, dataset)) if dataset is not None else 0
         saves = assignment.saves.with_identity(task_sha256=task.version, examples=str(examples))
         if mechanism is not None:
+            hold_statistics(module, settings.train.batch_norm)
             refuse_unfit_model(task, module, mechanism)
         if dataset is not None and mechanism is not None and mechanism.privacy.unit == "example":
             with watch_frozen(task, module):
-                difference = self._private(task, module, dataset, mechanism, saves, assignment.round)
+                difference = self._private(task, module, own, dataset, mechanism, saves, assignment.round)
             return Learned(difference, metrics, correct, tied(module), unshown(self._settings.device))
         # Noise on weights that training leaves alone would change them all the same, and hide nothing.
         trained = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
@@ -239,6 +254,7 @@ class LocalTraining:
                 task.train(module, source, assignment.round)
             else:
                 train, device = settings.train.for_round(assignment.round, settings.rounds), self._settings.device
+                train = limit_micro_batch(train, self._settings.micro_batch)
                 seed = derive_seed(train.seed, self._settings.id, assignment.round)
                 fit(task, module, dataset, train, seed, train.local_epochs, device, saves, mechanism is not None)
         state = module.state_dict()
@@ -265,13 +281,22 @@ class LocalTraining:
         if held_out is None:
             return {}, None
         # Training must not see what this module keeps of its rows. It builds its own, and checks the base's digest.
-        module = _global_model(task, model, checks_base=False)
+        module, own = self._build_model(task, settings, model, checks_base=False)
         if share == "noised" and declared is not None:
             slots = random_slots(len(cast(Sized, held_out)), enough_slots(declared), self._uniforms)
-            return {}, count_correct(task, module, held_out, self._settings.device, slots)
+            return {}, count_correct(task, module, held_out, self._settings.device, slots, own)
         metrics = evaluate(task, module, held_out, self._settings.device)
         refuse_unfit_metrics(task, metrics, settings.stop)
         return drop_undefined_metrics(metrics, self._settings.id), None
+
+    def _build_model(
+        self, task: Task, settings: FederationSettings, model: bytes, checks_base: bool = True
+    ) -> tuple[Module, OwnModel | None]:
+        is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
+        # A parent that changed the conversions would otherwise make a verdict depend on the round that first needed it.
+        conversions = [(name, each.tobytes()) for name, each in layout.load(model).items() if name.endswith(GROUPS)]
+        verdicts = self._verdicts[settings.name, task, *conversions] if is_per_example else None
+        return build_global_model(task, model, verdicts, checks_base)
 
     def _warn_of_divergence(self, trained: Iterable[Tensor]) -> None:
         if not self._diverged and not all(map(is_finite, trained)):
@@ -283,7 +308,14 @@ class LocalTraining:
             )
 
     def _private(
-        self, task: Task, module: Module, dataset: Dataset[Any], mechanism: Mechanism, saves: Checkpointer, round_: int
+        self,
+        task: Task,
+        module: Module,
+        own: OwnModel | None,
+        dataset: Dataset[Any],
+        mechanism: Mechanism,
+        saves: Checkpointer,
+        round_: int,
     ) -> Difference:
         """Return the difference of a training that is private to one example, or that the release makes so."""
         if self._settings.device == "mps":
@@ -302,7 +334,8 @@ class LocalTraining:
         with task.blamed("training"):
             micro_batch, draws = self._settings.micro_batch, (self._normals, self._uniforms)
             rows = private_rows(task, dataset, self._settings.device, micro_batch)
-            return train_privately(mechanism, module, Examples(*rows, task.loss, micro_batch, *draws, saves, round_))
+            examples = Examples(*rows, task.loss, micro_batch, *draws, saves, round_, own)
+            return train_privately(mechanism, module, examples)
 
     def _everything(self, task: Task, source: str, settings: FederationSettings | None = None) -> Dataset[Any]:
         """Return all training examples."""
@@ -325,11 +358,3 @@ class LocalTraining:
         if (key := (settings.name, agreement.task)) not in self._tasks:
             self._tasks[key] = self._load(task_file(self._folder, agreement.task), settings.table)
         return self._tasks[key]
-
-
-def _global_model(task: Task, model: bytes, checks_base: bool = True) -> Module:
-    module = task.model(0)
-    refuse_replaced_base(task, module, model)
-    load_into(module, model, checks_base)
-    refuse_non_finite_weights(module)
-    return module

@@ -21,6 +21,7 @@ from fedbucket.exchange.settings import Table
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.neural.collation import compute_loss, load_batches
+from fedbucket.learners.neural.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.evaluation import mean_loss
 from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.torch_internals import is_batch_norm
@@ -86,6 +87,7 @@ def personalize_module(
         strength, weights = UNCHANGED, tuner.start
     load_into(module, global_model)  # restores the buffers
     tuner.assign(weights)
+    refresh_buffers(module)
     state = module.eval().state_dict()
     return Personalized(
         arrays_of({name: state[name] for name in layout.layout_of(global_model).tensors}), strength, rows
@@ -127,6 +129,7 @@ class _FineTuner:
     def loss(self, weights: Tensor, rows: Indices) -> float:
         """Return the mean loss of `weights` on `rows`, or on an evenly spaced sample if there are many."""
         self.assign(weights)
+        refresh_buffers(self._module)
         sample = Subset(self._dataset, rows[:: -(-len(rows) // _MOST_EVALUATED)].tolist())
         return mean_loss(self._task, self._module, sample, self._device)
 

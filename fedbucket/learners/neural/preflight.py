@@ -4,7 +4,8 @@
 `check_own_training`, and a refusal would reveal that, so only a person runs them: in `check`, `approve` and `run`.
 """
 
-from collections.abc import Sized
+from collections.abc import Hashable, Sized
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, cast
 
@@ -14,28 +15,42 @@ from torch.nn import Module
 from torch.utils.data import Dataset, Subset
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
-from fedbucket.exchange.errors import TaskError, UnsupportedModel
+from fedbucket.exchange.errors import FedbucketError, TaskError, UnsupportedModel
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
+from fedbucket.learners.neural.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.collation import (
     Batch,
-    collate_examples,
     compute_loss,
     is_single_row,
     load_batches,
     load_row,
 )
 from fedbucket.learners.neural.frozen_weights import frozen, watch_frozen
-from fedbucket.learners.neural.per_example.lazy_rows import bind_rows
+from fedbucket.learners.neural.keras_models import list_keras_notes
+from fedbucket.learners.neural.model_building import build_trial_model
+from fedbucket.learners.neural.object_graph import has_only_tensors
+from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
+from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
+from fedbucket.learners.neural.per_example.path_choice import PathChooser
 from fedbucket.learners.neural.per_example.slots import HOLE, enough_slots
-from fedbucket.learners.neural.per_example.supported_layers import start_training
+from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
 from fedbucket.learners.neural.private_training import private_rows
-from fedbucket.learners.neural.structures import describe_layout, list_tensors, to_device
+from fedbucket.learners.neural.state_checks import (
+    DEPENDS_ON_ORDER,
+    checksum_buffers,
+    compare_buffers,
+    depends_on_order,
+    find_changed_buffers,
+    note_changed_buffers,
+)
+from fedbucket.learners.neural.structures import describe_layout, list_tensors, to_device, ungroup_rows
 from fedbucket.learners.neural.synthetic_checks import COMPARES_ROWS, check_synthetic_rows, check_training_step
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import derive_seed, digest
 from fedbucket.learners.neural.weights import floating
 
 _TRIED = 32  # rows, spread evenly over the data
+_REORDERED = 4  # of those rows, which are also tried in reverse order
 _MOST_SHAPES, _MOST_COLLATED_SHAPES = 4, 24  # among those rows, beyond which single rows are faster
 _NO_GRADIENT = 1e-6  # L2 norm of their summed gradients, each clipped to 1
 _NOT_FINITE = "look for NaN in the data, an index beyond its embedding, or BCELoss on numbers outside 0 to 1"
@@ -43,10 +58,19 @@ _NOT_FINITE = "look for NaN in the data, an index beyond its embedding, or BCELo
 
 def check_task(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> list[str]:
     """Return notes on a task, or raise TaskError. Of `dataset`, only the shapes of a row are used."""
-    with task.blamed("data()"):
-        (like,) = collate_examples(task, [dataset[0]])
-    unit = settings.guarantee.unit if settings.guarantee else None
-    return list(_check_shapes(task, _Shapes(like), settings.train.seed, unit, device))
+    check_order(task, dataset, settings, device)
+    return list(_check_shapes(_Trial.of(task, dataset, settings, device)))
+
+
+def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> None:
+    """Raise UnsupportedModel if, on synthetic rows, an example's gradient depends on the example before it.
+
+    It must run before any real row, which could set a global once and for all.
+    """
+    if settings.guarantee is None or settings.guarantee.unit != "example" or device == "mps":
+        return
+    if _depends_on_order(_Trial.of(task, dataset, settings, device)):
+        raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
 
 
 def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, client: ClientSettings) -> list[str]:
@@ -55,41 +79,53 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
         return []
     size = len(cast(Sized, dataset))
     sample = Subset(dataset, np.linspace(0, size - 1, min(size, _TRIED)).astype(int).tolist())
-    module = _initial_module(task, settings.train.seed, client.device, private=True)
+    module, own = build_trial_model(task, settings, client.device)
     if settings.guarantee.unit != "example":
         _check_finite_loss(task, module, sample, client.device)
         return []
     if client.device == "mps":
         return []  # refused by training itself
     with task.blamed("training"):
-        inputs, targets = private_rows(task, sample, client.device, min(client.micro_batch or _TRIED, _TRIED))
+        inputs, targets = private_rows(task, sample, client.device, client.micro_batch)
         slots = np.arange(enough_slots(len(sample)))
-        sum_rows = bind_rows(module, task.loss, 1.0, client.micro_batch, inputs, targets)
+        sum_rows = bind_rows(module, task.loss, 1.0, client.micro_batch, inputs, targets, own)
         total = sum_rows(None, np.where(slots < len(sample), slots, HOLE), NO_CHECKPOINTS)
-    zeros = f"{total.non_finite} of {len(sample)} rows that were tried count as 0, as their gradients are not finite"
+    zeros = (
+        f"{total.non_finite} of {len(sample)} rows that were tried count as 0, {_explain(task, sum_rows.lazy.error)}"
+    )
     if 2 * total.non_finite > len(sample):
-        raise TaskError(f"{task.path}: {zeros}: {_NOT_FINITE}; nothing was charged")
+        raise TaskError(f"{task.path}: {zeros}; nothing was charged")
+    if sum_rows.lazy.singles:
+        rows = [sum_rows.rows.load(index) for index in range(min(_REORDERED, len(sample)))]
+        with task.blamed("training"):
+            if depends_on_order(GeneralPath(module, task.loss, own.load_base), rows):
+                raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
     has_none = max(each.norm().item() for each in total.tensors.values()) < _NO_GRADIENT
     if has_none and _has_gradient_in_batch(task, module, sample, client.device):
         raise UnsupportedModel(f"{task.path}: {COMPARES_ROWS}; nothing was charged")
-    return [f"{zeros}: {_NOT_FINITE}"] * bool(total.non_finite) + _note_uneven_shapes(task, sample, client)
+    notes = [zeros] if total.non_finite else []
+    if client.micro_batch is None:
+        notes += _note_shapes(task, sum_rows, PathChooser(GeneralPath(module, task.loss, own.load_base), own))
+    return notes
 
 
-def check_own_training(task: Task, source: str, settings: FederationSettings) -> None:
-    """Run a task's train() once; raise TaskError if it changes no weight, or changes frozen ones.
+def check_own_training(task: Task, source: str, settings: FederationSettings) -> list[str]:
+    """Run a task's train() once and return notes; raise TaskError if it changes no weight, or changes frozen ones.
 
     Without privacy and frozen weights it is not run: nothing is spent, and the run reports a model that did not move.
     """
     module = task.model(derive_seed(settings.train.seed, "initial weights"))
-    if settings.guarantee is None and not frozen(module):
-        return
+    if settings.guarantee is not None:
+        convert_batch_norms(module, settings.train.batch_norm)
+    elif not frozen(module):
+        return []
     names = list(floating(module))
 
     def digest_weights() -> str:
         state = module.state_dict()
         return digest(state[name].reshape(-1) for name in names)
 
-    before = digest_weights()
+    before, buffers = digest_weights(), checksum_buffers(module)
     with watch_frozen(task, module):
         task.train(module, source, 0)
     if digest_weights() == before:
@@ -97,37 +133,62 @@ def check_own_training(task: Task, source: str, settings: FederationSettings) ->
             f"{task.path}: train() changed no weight of the model, so the federation would learn nothing. Train "
             "`model` in place, or copy the result into it with load_state_dict(); nothing was charged"
         )
+    return list(note_changed_buffers(compare_buffers(module, buffers))) if settings.guarantee else []
 
 
-class _Shapes:
-    """A row that compares by its shapes alone, so that clients with equal shapes share one check."""
+@dataclass(frozen=True)
+class _Trial:
+    """What a check on synthetic rows depends on, so that clients whose rows have equal shapes share one check."""
 
-    def __init__(self, row: Batch) -> None:
-        self.row, self._layout = row, describe_layout(row)
+    task: Task
+    device: str
+    settings_sha256: str
+    layout: Hashable
+    settings: FederationSettings = field(compare=False)
+    like: Row = field(compare=False)
 
-    def __hash__(self) -> int:
-        return hash(self._layout)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Shapes) and self._layout == other._layout
+    @classmethod
+    def of(cls, task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> "_Trial":
+        with task.blamed("data()"):
+            like = make_synthetic_row(to_device(load_row(task, dataset, 0)[:2], device))
+        return cls(task, device, settings.sha256, describe_layout(like), settings, like)
 
 
 @lru_cache(maxsize=4)
-def _check_shapes(task: Task, shapes: _Shapes, seed: int, unit: str | None, device: str) -> tuple[str, ...]:
-    module = _initial_module(task, seed, device, private=unit is not None)
-    notes = tuple(check_training_step(task, module))
-    needs_rows = unit == "example" or frozen(module)
-    if needs_rows and list_tensors(shapes.row.inputs) and all(each.ndim for each in list_tensors(shapes.row)):
+def _depends_on_order(trial: _Trial) -> bool:
+    module, own = build_trial_model(trial.task, trial.settings, trial.device)
+    with trial.task.blamed("training"):
+        rows = list(vary_synthetic_rows(trial.like))
+        return depends_on_order(GeneralPath(module, trial.task.loss, own.load_base), rows)
+
+
+@lru_cache(maxsize=4)
+def _check_shapes(trial: _Trial) -> tuple[str, ...]:
+    task, guarantee = trial.task, trial.settings.guarantee
+    module, own = build_trial_model(task, trial.settings, trial.device)
+    notes = [*check_training_step(task, module), *list_keras_notes(module)]
+    if guarantee is not None:
+        with task.blamed("training"):
+            general = GeneralPath(module, task.loss, own.load_base)
+            notes += note_changed_buffers(find_changed_buffers(general, vary_synthetic_rows(trial.like)))
+    row = Batch(ungroup_rows(trial.like[0]), ungroup_rows(trial.like[1]), 1)
+    is_per_example = guarantee is not None and guarantee.unit == "example"
+    can_stack = has_only_tensors(row[:2]) and all(each.ndim for each in list_tensors(row))
+    if (is_per_example or frozen(module)) and can_stack:
         # Among the several rows of one example, a loss may compare rows and weigh classes.
-        is_row_by_row = unit == "example" and is_single_row(shapes.row)
-        check_synthetic_rows(task, module, to_device(shapes.row, device), per_example=is_row_by_row)
-    return notes
+        check_synthetic_rows(task, module, row, per_example=is_per_example and is_single_row(row))
+    return tuple(notes)
 
 
-def _initial_module(task: Task, seed: int, device: str, private: bool) -> Module:
-    module = task.model(derive_seed(seed, "initial weights")).to(device)
-    start_training(module, private)
-    return module
+def _explain(task: Task, error: BaseException | None) -> str:
+    """Return why rows count as 0, with the task's line if one raised an error."""
+    if error is None:
+        return f"as their gradients are not finite: {_NOT_FINITE}"
+    try:
+        with task.blamed("training"):
+            raise error
+    except FedbucketError as blamed:
+        return f"as {str(blamed).removeprefix(f'{task.path}: ')}"
 
 
 def _check_finite_loss(task: Task, module: Module, sample: Subset[Any], device: str) -> None:
@@ -148,11 +209,18 @@ def _has_gradient_in_batch(task: Task, module: Module, sample: Subset[Any], devi
     return any(each.grad is not None and each.grad.norm() > 1000 * _NO_GRADIENT for each in module.parameters())
 
 
-def _note_uneven_shapes(task: Task, sample: Subset[Any], client: ClientSettings) -> list[str]:
-    shapes = len({describe_layout(load_row(task, sample, index)) for index in range(len(sample))})
-    if shapes <= (_MOST_COLLATED_SHAPES if task.has_own_collate else _MOST_SHAPES) or client.micro_batch is not None:
-        return []
-    return [
-        "rows differ in shape, and each shape takes a pass of its own: pad to a few lengths. Try micro_batch = 1 in "
-        "client.toml only if almost every example has its own shape"
-    ]
+def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
+    """Return advice where the default, which knows one example at a time, chooses the slower path."""
+    rows, singles = sums.rows, sums.lazy.singles
+    shapes = len({describe_layout(rows.load(index)) for index in range(len(rows))})
+    if shapes == 1 and singles > 1 and chooser.is_vectorised(rows.load(0)):
+        return [
+            "rows of this length are computed one at a time, because such lengths usually vary. If all rows have one "
+            "shape, micro_batch = 64 in client.toml is several times faster"
+        ]
+    if shapes - singles > (_MOST_COLLATED_SHAPES if task.has_own_collate else _MOST_SHAPES):
+        return [
+            "rows differ in shape, and each shape takes a pass of its own: pad to a few lengths. Try micro_batch = 1 "
+            "in client.toml only if almost every example has its own shape"
+        ]
+    return []

@@ -22,9 +22,11 @@ from fedbucket.client.privacy.lattice import padded_sensitivity, release
 from fedbucket.client.privacy.noise import Source
 from fedbucket.exchange.checks import count, inside_unit_interval, non_negative, one_of, positive, probability
 from fedbucket.exchange.settings.train import OptimizerName
+from fedbucket.learners.neural.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.optimizer import LocalOptimizer
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.lazy_rows import LazyRows, bind_rows
+from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.slots import Slots, enough_slots, random_slots
 from fedbucket.learners.neural.snapshots import resume, snapshot
 
@@ -87,6 +89,7 @@ def dp_sgd(
     normals: Source,
     uniforms: Source,
     saves: Checkpointer = NO_CHECKPOINTS,
+    own: OwnModel | None = None,
 ) -> dict[str, NDArray[np.float64]]:
     """Train `model` in place by DP-SGD, and return what became of its trainable parameters: after − before, float64.
 
@@ -108,6 +111,7 @@ def dp_sgd(
             is the slot of each of its examples. A step whose sample does not fit its slots is noise alone: so rare that
             `client.privacy.accounting` counts it into δ.
         saves: where training goes on from.
+        own: as for `LazyClippedGradients`.
 
     Raises:
         UnsupportedModel: a layer keeps statistics of the batch, or nothing is to be trained.
@@ -116,7 +120,7 @@ def dp_sgd(
     """
     _refuse_undeclared(inputs, settings.declared_examples)
     expected = settings.sampling_probability * settings.declared_examples
-    sum_rows = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets)
+    sum_rows = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets, own)
     places = enough_slots(settings.declared_examples, settings.sampling_probability)
     parameters = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
     start = {name: parameter.detach().clone() for name, parameter in parameters.items()}
@@ -125,6 +129,7 @@ def dp_sgd(
     )
     noise_sd = _noise_sd(sum(parameter.numel() for parameter in parameters.values()), settings)
     for step in range(resume(saves, parameters, optimizer).get("steps", 0), settings.steps):
+        refresh_buffers(model)
         drawn = uniforms(settings.declared_examples)[: len(inputs)]  # as many draws, however many examples there are
         sample = np.flatnonzero(drawn < settings.sampling_probability)
         clipped = sum_rows(sample, random_slots(len(sample), places, uniforms), NO_CHECKPOINTS).tensors
@@ -152,6 +157,7 @@ def one_step(
     slots: Slots,
     micro_batch: int | None = None,
     saves: Checkpointer = NO_CHECKPOINTS,
+    own: OwnModel | None = None,
 ) -> dict[str, NDArray[np.float64]]:
     """Return u = −η(1/n)Σ clip(∇ℓ_i, C), by name of the trainable parameters, float64: not private before its release.
 
@@ -165,7 +171,7 @@ def one_step(
     """
     rate = positive("learning_rate", learning_rate) / count("declared_examples", declared_examples)
     _refuse_undeclared(inputs, declared_examples)
-    clipped = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets)(None, slots, saves).tensors
+    clipped = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own)(None, slots, saves).tensors
     return {name: -rate * total.cpu().numpy() for name, total in clipped.items()}
 
 

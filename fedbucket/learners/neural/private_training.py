@@ -23,16 +23,18 @@ from fedbucket.client.privacy.noise import Source
 from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.learners.neural.collation import tensors_of_task
 from fedbucket.learners.neural.convex import full_batch_steps, refuse_unknown_convexity
+from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.object_graph import PLAIN_TYPES, walk_objects
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.lazy_rows import LazyRows
+from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.slots import enough_slots, random_slots
 from fedbucket.learners.neural.per_example.supported_layers import (
     refuse_batch_statistics,
-    refuse_unmapped,
     start_training,
 )
 from fedbucket.learners.neural.private_steps import DpSgd, dp_sgd, one_step
-from fedbucket.learners.neural.structures import describe_layout, join_rows, list_tensors
+from fedbucket.learners.neural.structures import describe_layout, join_rows, list_leaves, list_tensors
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import digest, lazy_rows, stacked
 
@@ -49,6 +51,7 @@ class Examples:
         uniforms: uniforms on [0, 1) for secret samples.
         saves: the checkpoints that training resumes from.
         round: whose learning rate applies.
+        own: what each example's path is chosen by.
     """
 
     inputs: Tensor | LazyRows
@@ -59,6 +62,7 @@ class Examples:
     uniforms: Source
     saves: Checkpointer
     round: int = 0
+    own: OwnModel | None = None
 
 
 Method = Callable[[Any, Module, Examples], Difference]
@@ -91,7 +95,6 @@ def refuse_unfit_model(task: Task, module: Module, mechanism: Mechanism) -> None
         refuse_batch_statistics(module)
         if mechanism.privacy.unit != "example":
             return
-        refuse_unmapped(module)
         if _find_method(mechanism) is _train_full_batch and mechanism.settings.train.local_epochs > 1:
             refuse_unknown_convexity(module, task.has_own_loss)
 
@@ -130,6 +133,7 @@ def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples)
         normals=examples.normals,
         uniforms=examples.uniforms,
         saves=examples.saves,
+        own=examples.own,
     )
 
 
@@ -157,6 +161,7 @@ def _train_full_batch(mechanism: OrnsteinUhlenbeckMechanism, module: Module, exa
         micro_batch=examples.micro_batch,
         # If a sum resumed on other rows than it started with, a row that moved could count twice.
         saves=examples.saves.with_identity(data_sha256=digest_rows(inputs, targets)),
+        own=examples.own,
     )
 
 
@@ -169,16 +174,11 @@ def digest_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> str:
 @contextmanager
 def _fixed_randomness() -> Iterator[None]:
     """Seed the global generators that a data set may draw from, and restore their secret states afterwards."""
-    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: TID251
-    try:
-        with torch.random.fork_rng([]):
-            torch.default_generator.manual_seed(0)
-            random.seed(0)
-            np.random.seed(0)  # noqa: TID251
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)  # noqa: TID251
+    with keep_generators():
+        torch.default_generator.manual_seed(0)
+        random.seed(0)
+        np.random.seed(0)  # noqa: TID251
+        yield
 
 
 def _stream_tensors(inputs: Tensor | LazyRows, targets: Tensor | None) -> Iterator[Tensor]:
@@ -186,8 +186,23 @@ def _stream_tensors(inputs: Tensor | LazyRows, targets: Tensor | None) -> Iterat
         yield from list_tensors((inputs, targets))
         return
     for index in range(len(inputs)):
-        for tensor in list_tensors(inputs.load(index)):
-            yield from (torch.tensor(tensor.shape), tensor.reshape(-1))
+        for leaf in list_leaves(inputs.load(index)):
+            for part in walk_objects(leaf) if not isinstance(leaf, Tensor) else [leaf]:
+                yield from _encode_part(part)
+
+
+def _encode_part(part: Any) -> list[Tensor]:
+    """Return flat tensors that hold the content of a tensor, an array or a plain value; none for a container."""
+    if isinstance(part, Tensor) and part.layout != torch.strided:
+        entries = part.to_sparse().coalesce()
+        return [torch.tensor(part.shape), entries.indices().reshape(-1), entries.values().reshape(-1)]
+    if isinstance(part, Tensor):
+        return [torch.tensor(part.shape), part.reshape(-1)]
+    if isinstance(part, np.ndarray | np.generic):
+        return [torch.frombuffer(bytearray(ascii(part.shape).encode() + part.tobytes()), dtype=torch.uint8)]
+    if type(part) in PLAIN_TYPES:
+        return [torch.frombuffer(bytearray(f"{part!a},".encode()), dtype=torch.uint8)]
+    return []
 
 
 def _stack_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> tuple[Tensor, Tensor]:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sized
 from dataclasses import dataclass
 from functools import partial
+from math import ceil
 from typing import Any, cast
 
 import numpy as np
@@ -15,10 +16,12 @@ from fedbucket.client.privacy.lattice import release
 from fedbucket.client.privacy.noise import system_normals
 from fedbucket.exchange.settings import ClientSettings, DpSgdPrivacy, FederationSettings
 from fedbucket.exchange.settings.privacy import count_steps
+from fedbucket.learners.neural.accumulation import limit_micro_batch
 from fedbucket.learners.neural.frozen_weights import frozen
+from fedbucket.learners.neural.model_building import build_trial_model
 from fedbucket.learners.neural.per_example.lazy_rows import bind_rows
+from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.slots import HOLE, enough_slots
-from fedbucket.learners.neural.per_example.supported_layers import start_training
 from fedbucket.learners.neural.private_training import digest_rows, private_rows
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.tensor_digests import digest_of
@@ -47,7 +50,8 @@ class RoundTimer:
     def estimate(self, load_rows: Callable[[], Dataset[Any]]) -> RoundTime:
         """Return the seconds of a round, with notes if it is too slow or could not resume."""
         start = self.clock()
-        rows, module = load_rows(), self.task.model(0).to(self.client.device)
+        rows = load_rows()
+        module, own = build_trial_model(self.task, self.settings, self.client.device)
         digest_of(frozen(module))
         seconds = self.clock() - start
         privacy, train = self.settings.guarantee, self.settings.train
@@ -55,14 +59,18 @@ class RoundTimer:
         if privacy is None or privacy.unit != "example":
             per_row = self._time_per_row(partial(self._fit, module), rows, _count(rows))
             return RoundTime(seconds + per_row * _count(rows) * train.local_epochs, [])
-        start_training(module, private=True)
+        sum_rows = partial(self._sum, module, own)
+        is_general = sum_rows(_spread(rows, min(_FIRST_ROWS, declared)))  # which computes no empty slots
         if isinstance(privacy, DpSgdPrivacy):
             steps = count_steps(train.local_epochs, privacy.sampling_probability)
             slots = enough_slots(declared, privacy.sampling_probability)
-            step = slots * self._time_per_row(partial(self._sum, module), rows, slots) + self._time_noise(module)
+            if is_general:
+                slots = ceil(privacy.sampling_probability * _count(rows))
+            step = slots * self._time_per_row(sum_rows, rows, slots) + self._time_noise(module)
             return RoundTime(seconds + steps * step, [])
         reading = _count(rows) * self._time_per_row(self._digest, rows, _count(rows))
-        step = declared * self._time_per_row(partial(self._sum, module), rows, declared)
+        slots = _count(rows) if is_general else declared
+        step = slots * self._time_per_row(sum_rows, rows, slots)
         seconds += reading + train.local_epochs * step + self._time_noise(module)
         return RoundTime(seconds, self._list_full_batch_notes(rows, reading, step))
 
@@ -96,14 +104,17 @@ class RoundTimer:
 
     def _fit(self, module: Module, sample: Dataset[Any]) -> None:
         is_private = self.settings.guarantee is not None
-        fit(self.task, module, sample, self.settings.train, 0, 1, self.client.device, private=is_private)
+        train = limit_micro_batch(self.settings.train, self.client.micro_batch)
+        fit(self.task, module, sample, train, 0, 1, self.client.device, private=is_private)
 
-    def _sum(self, module: Module, sample: Dataset[Any]) -> None:
+    def _sum(self, module: Module, own: OwnModel, sample: Dataset[Any]) -> bool:
+        """Take a clipped sum, and return whether most rows took the general path."""
         slots = np.arange(enough_slots(_count(sample)))
         with self.task.blamed("training"):
             inputs, targets = private_rows(self.task, sample, self.client.device, self.client.micro_batch)
-            sum_rows = bind_rows(module, self.task.loss, 1.0, self.client.micro_batch, inputs, targets)
+            sum_rows = bind_rows(module, self.task.loss, 1.0, self.client.micro_batch, inputs, targets, own)
             sum_rows(None, np.where(slots < _count(sample), slots, HOLE), NO_CHECKPOINTS)
+        return 2 * sum_rows.lazy.singles > _count(sample)
 
     def _digest(self, sample: Dataset[Any]) -> str:
         with self.task.blamed("data()"):

@@ -40,23 +40,36 @@ def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: D
     Raises:
         TaskError: the task failed, or its metrics take no constant answer.
     """
-    with task.blamed("data()"):
-        targets = [part.targets for parts in load_batches(task, trained, batch_size=_LOADED) for part in parts]
-        known = join_rows(targets, IGNORED)
     if not task.has_own_metrics:
         batch, output = next(run_batches(task, module, dataset, "cpu"))
-        shares = _log_shares(known, task.align_classes(output, batch.targets)[0].shape[1])
+        shares = _log_shares(_join_targets(task, trained), task.align_classes(output, batch.targets)[0].shape[1])
         tally = tally_split(task, module, dataset, "cpu", constant=shares)
         return ConstantScores(**dict(_score_tally(task, dataset, tally)), answer="majority class")
     output, target = predictions(task, module, dataset, "cpu")
     if not isinstance(output, torch.Tensor) or not isinstance(target, torch.Tensor):
         # Nothing says which output predicts which target, so every row gets the model's mean output.
-        mean = map_tensors(lambda each: each.double().mean(dim=0).to(each.dtype).expand_as(each).contiguous(), output)
+        mean = map_tensors(_repeat_mean, _without_batch_means(output))
         return ConstantScores(**dict(_scores(task, dataset, mean, target)), answer="mean")
+    known = _join_targets(task, trained)
     with task.blamed("a constant answer"):
         found = _scores(task, dataset, _constant(task, output, target, known).expand_as(output).contiguous(), target)
     answer: Answer = "majority class" if _are_classes(known) else "mean"
     return ConstantScores(**dict(found), answer=answer)
+
+
+def _join_targets(task: Task, dataset: Dataset[Any]) -> Any:
+    with task.blamed("data()"):
+        targets = [part.targets for parts in load_batches(task, dataset, batch_size=_LOADED) for part in parts]
+        return join_rows(targets, IGNORED)
+
+
+def _repeat_mean(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.double().mean(dim=0).to(tensor.dtype).expand_as(tensor).contiguous()
+
+
+def _without_batch_means(output: Any) -> Any:
+    """Return an output with NaN for a model's own loss, which is not that of other rows or of other answers."""
+    return map_tensors(lambda each: each if each.ndim else torch.tensor(math.nan), output)
 
 
 def _constant(task: Task, output: torch.Tensor, target: torch.Tensor, known: torch.Tensor) -> torch.Tensor:
@@ -92,8 +105,13 @@ def _are_classes(targets: torch.Tensor) -> bool:
 
 def _scores(task: Task, dataset: Dataset[Any], output: Any, target: Any) -> Scores:
     def measure(kept: torch.Tensor | None) -> Metrics:
-        return task.metrics(output, target) if kept is None else task.metrics(*select_rows((output, target), kept))
+        if kept is None:
+            return task.metrics(output, target)
+        with task.blamed("selecting rows"):  # not every output has one entry per row
+            return task.metrics(*select_rows((_without_batch_means(output), target), kept))
 
+    if not count_rows(target):
+        return Scores(rows=len(cast(Sized, dataset)), metrics=_finite(measure(None)), partial=())
     return _jackknife(_find_examples(task, dataset, count_rows(target)), measure)
 
 

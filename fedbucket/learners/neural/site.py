@@ -16,11 +16,14 @@ from fedbucket.exchange.errors import FedbucketError, TaskError
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import Table, TrainSettings
 from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.neural.accumulation import limit_micro_batch
 from fedbucket.learners.neural.baseline import ADAM, TimeLimit, as_federated, train_to_convergence
+from fedbucket.learners.neural.batch_norm import hold_statistics
 from fedbucket.learners.neural.evaluation import evaluate_checked, mean_loss, predictions
 from fedbucket.learners.neural.examples import training_data
 from fedbucket.learners.neural.gradient_norms import measure_gradient_norms
 from fedbucket.learners.neural.local_training import LocalTraining
+from fedbucket.learners.neural.model_building import bind_base
 from fedbucket.learners.neural.personalization import find_persons, personalize_module
 from fedbucket.learners.neural.round_time import RoundTimer
 from fedbucket.learners.neural.row_independence import refuse_rows_that_lean_on_others
@@ -128,7 +131,8 @@ class NeuralSite(Site[Module]):
         ids = [site.id for site in sites]
         candidates = [train or as_federated(self.settings, ids)]
         if train is None and not others:
-            candidates.append(ADAM)
+            candidates.append(ADAM.model_copy(update=candidates[0].model_dump(include={"micro_batch", "precision"})))
+        candidates = [limit_micro_batch(each, self.access.client.micro_batch) for each in candidates]
         datasets, end = [site._training_rows() for site in sites], self.access.clock() + seconds
         fitted = []
         for done, candidate in enumerate(candidates):
@@ -149,8 +153,9 @@ class NeuralSite(Site[Module]):
     def measure_gradient_norms(self, data: bytes, most: int) -> list[float]:
         module = self._task.model(0)
         load_into(module, data)
-        rows, micro_batch = self._training_rows(), self.access.client.micro_batch
-        return measure_gradient_norms(self._task, module, rows, most, self._device, micro_batch)
+        hold_statistics(module, self.settings.train.batch_norm)
+        rows, load_base = self._training_rows(), bind_base(self._task, 0, data)
+        return measure_gradient_norms(self._task, module, rows, most, self._device, load_base=load_base)
 
     def _training_loss(self, module: Module, rows: Dataset[Any]) -> float:
         loss = mean_loss(self._task, module, rows, self._device)
@@ -158,13 +163,14 @@ class NeuralSite(Site[Module]):
 
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Module]:
         module, half_time = self._task.model(0), self.access.clock() + seconds / 2
+        train = limit_micro_batch(self.settings.train, self.access.client.micro_batch)
         personalized = personalize_module(
             self._task,
             module,
             data,
             self._training_rows(),
             persons=find_persons(self._task, self.source, self.settings.table),
-            batch_size=self.settings.train.batch_size,
+            batch_size=min(filter(None, (train.batch_size, train.micro_batch)), default=None),
             device=self._device,
             is_overdue=lambda: self.access.clock() > half_time,
         )

@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -22,9 +22,18 @@ class RowGroup(NamedTuple):
     rows: Any
 
 
+class RowList(list[Any]):
+    """A list with one entry per row, such as the targets of a detector. In other lists, every entry has all rows."""
+
+
 def group_rows(batch: Any) -> RowGroup:
     """Return the batch that one example yields as a batch of one example."""
     return RowGroup(map_tensors(lambda tensor: tensor.unsqueeze(0), batch))
+
+
+def ungroup_rows(batch: Any) -> Any:
+    """Return a batch of one example as collate() made it."""
+    return map_tensors(lambda tensor: tensor[0], batch.rows) if isinstance(batch, RowGroup) else batch
 
 
 def as_batch(example: Any) -> Any:
@@ -40,17 +49,30 @@ def map_tensors(function: Callable[..., Any], first: Any, *others: Any) -> Any:
     """
     if isinstance(first, Tensor):
         return function(first, *others)
+    return _map_parts(partial(map_tensors, function), first, *others)
+
+
+def mark_row_lists(rows: Sequence[int], first: Any, *others: Any) -> Any:
+    """Return `first` with a `RowList` for each list whose length is the number of rows, there and in other batches."""
+    if isinstance(first, list | tuple) and [len(each) for each in (first, *others)] == list(rows):
+        return RowList(first)
+    return _map_parts(partial(mark_row_lists, rows), first, *others)
+
+
+def _map_parts(function: Callable[..., Any], first: Any, *others: Any) -> Any:
     if isinstance(first, Mapping):
-        mapped = {key: map_tensors(function, value, *(other[key] for other in others)) for key, value in first.items()}
+        mapped = {key: function(value, *(other[key] for other in others)) for key, value in first.items()}
         return type(first)(**mapped) if isinstance(first, dict) and type(first) is not dict else mapped
     if isinstance(first, tuple | list):
-        parts = [map_tensors(function, *each) for each in zip(first, *others, strict=True)]
+        parts = [function(*each) for each in zip(first, *others, strict=True)]
         return type(first)(*parts) if hasattr(first, "_fields") else type(first)(parts)
     return first
 
 
 def list_leaves(value: Any) -> list[Any]:
     """Return everything in a nested value that is not a container, in order."""
+    if isinstance(value, Tensor):
+        return [value]
     if isinstance(value, Mapping):
         value = list(value.values())
     return [leaf for part in value for leaf in list_leaves(part)] if isinstance(value, tuple | list) else [value]
@@ -62,12 +84,20 @@ def list_tensors(value: Any) -> list[Tensor]:
 
 
 def count_rows(batch: Any) -> int:
-    """Return the length of a batch's first tensor."""
-    return len(list_tensors(batch)[0])
+    """Return the length of a batch's first tensor or `RowList`; 0 if it has neither."""
+    if isinstance(batch, Tensor):
+        return len(batch) if batch.ndim else 0
+    if isinstance(batch, RowList):
+        return len(batch)
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    return next(filter(None, map(count_rows, batch)), 0) if isinstance(batch, tuple | list) else 0
 
 
 def describe_layout(value: Any, skip: int = 0) -> Hashable:
     """Return a key that is equal for values with the same nesting, dtypes, and shapes after `skip` dimensions."""
+    if isinstance(value, Tensor):
+        return value.shape[skip:], value.dtype
     if isinstance(value, RowGroup):
         return RowGroup.__name__, describe_layout(value.rows, skip)
     if isinstance(value, Mapping):
@@ -81,25 +111,39 @@ def to_device(batch: Any, device: str | torch.device) -> Any:
     """Return a batch on a device. An object that a task's collate() made is moved by its own to()."""
     if not isinstance(batch, Mapping | tuple | list):
         return batch.to(device) if hasattr(batch, "to") else batch
-    return map_tensors(lambda tensor: tensor.to(device), batch)
+    return _map_parts(lambda part: to_device(part, device), batch)
 
 
-def join_rows(batches: Sequence[Any], fill: int = 0) -> Any:
-    """Return batches as one. Shorter rows are padded at their ends: with `fill` if it fits the dtype, else with 0."""
+def join_rows(batches: Sequence[Any], fill: int = 0, rows: Sequence[int] | None = None) -> Any:
+    """Return batches as one. Shorter rows are padded at their ends: with `fill` if it fits the dtype, else with 0.
 
-    def join(*tensors: Tensor) -> Tensor:
-        if tensors[0].ndim == 0:  # a mean over the batch, such as a model's own loss
-            return torch.stack(tensors).mean(dim=0)
-        widest = [max(sizes) for sizes in zip(*(each.shape[1:] for each in tensors), strict=True)]
-        value = fill if tensors[0].dtype in (torch.int32, torch.int64) else 0
-        return torch.cat([_pad(each, widest, value) for each in tensors])
+    Args:
+        rows: the batches' sizes, which weigh a mean over the batch, such as a model's own loss. None weighs all alike.
+    """
 
-    return map_tensors(join, *batches)
+    def join(*parts: Any) -> Any:
+        if isinstance(parts[0], RowList):
+            return RowList(entry for part in parts for entry in part)
+        if not isinstance(parts[0], Tensor):
+            return _map_parts(join, *parts)
+        if parts[0].ndim == 0 and rows is not None:
+            return torch.stack([mean * (size / sum(rows)) for mean, size in zip(parts, rows, strict=True)]).sum()
+        if parts[0].ndim == 0:
+            return torch.stack(parts).mean(dim=0)
+        widest = [max(sizes) for sizes in zip(*(each.shape[1:] for each in parts), strict=True)]
+        value = fill if parts[0].dtype in (torch.int32, torch.int64) else 0
+        return torch.cat([_pad(each, widest, value) for each in parts])
+
+    return join(*batches)
 
 
 def select_rows(batch: Any, rows: Tensor) -> Any:
     """Return some rows of a batch, by a mask or by indices."""
-    return map_tensors(lambda tensor: tensor[rows] if tensor.ndim else tensor, batch)
+    if isinstance(batch, RowList):
+        return RowList(batch[row] for row in torch.arange(len(batch))[rows].tolist())
+    if isinstance(batch, Tensor):
+        return batch[rows] if batch.ndim else batch
+    return _map_parts(lambda part: select_rows(part, rows), batch)
 
 
 def call_arguments(module: Module, inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -15,7 +15,7 @@ module finds the federation's [table] as its global TABLE, before any of its cod
 import gc
 from collections.abc import Callable, Mapping, Sequence, Sized
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
@@ -33,14 +33,17 @@ from fedbucket.exchange.settings import Table
 from fedbucket.exchange.visible import visible
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.neural.classes import LABELS, align_classes, default_loss, tally_rows
+from fedbucket.learners.neural.keras_models import has_keras_layers, new_keras_session
 from fedbucket.learners.neural.structures import list_leaves
 from fedbucket.learners.neural.tensor_digests import describe_unsupported
+from fedbucket.learners.tasks.child_processes import ImportedTask, record_import, share_with_children
 from fedbucket.learners.tasks.code import blame_task, read_task
 
 _DEFAULT_LOSS = "cross entropy, the loss of a task without loss(output, target),"
 _MOST_SHOWN = 4  # parts of an example; a list of a thousand is one thing
 _LARGE_BASE = 2**24  # bytes of frozen weights
 _large_modules: WeakSet[Module] = WeakSet()
+_keras_tasks: WeakSet[ModuleType] = WeakSet()
 
 Loss = Callable[[Any, Any], torch.Tensor]
 Load = Callable[[Path, Table | None], "Task"]
@@ -54,32 +57,63 @@ class Task:
         path: where its code is, for messages.
         module: has the functions.
         version: tells its code from other code: training that was saved goes on with the same alone.
+        imported: what a spawned process needs to import it; None for a task of functions.
     """
 
     path: Path
     module: ModuleType
     version: str = ""
+    imported: ImportedTask | None = field(default=None, compare=False, repr=False)
 
     def model(self, seed: int) -> Module:
         """Return the model with initial weights drawn from `seed`."""
         if _large_modules:
             gc.collect()  # hooks and adapters form reference cycles, which would keep an earlier base in memory
-        seed_torch(seed)
         with self.blamed("model()"):
-            model = self.module.model()
+            model = self._build(seed)
+        if not isinstance(model, Module) and has_keras_layers(model):
+            raise TaskError(f"{self.path}: model() uses Keras on another backend than PyTorch: set KERAS_BACKEND=torch")
         if not isinstance(model, Module):
             raise TaskError(f"{self.path}: model() returned {type(model).__name__}, expected a torch.nn.Module")
-        if lazy := [name for name, each in model.named_parameters() if is_lazy(each)]:
+        if lazy := [name for name, each in (*model.named_parameters(), *model.named_buffers()) if is_lazy(each)]:
             raise TaskError(
                 f"{self.path}: model() has a lazy layer, whose weights {lazy[0]!r} have no size yet: specify its "
                 "input size, as in Linear(64, 10) for LazyLinear(10)"
             )
+        self._refuse_unsupported_state(model)
         if not any(each.requires_grad and each.is_floating_point() and each.numel() for each in model.parameters()):
             raise TaskError(f"{self.path}: model() has no weights to train, expected at least one floating parameter")
         self._refuse_unsupported_base(model)
         if has_large_base(model):
             _large_modules.add(model)
         return model
+
+    def _build(self, seed: int) -> Any:
+        seed_torch(seed)
+        if self.module not in _keras_tasks:
+            model = self.module.model()
+            if not has_keras_layers(model):
+                return model
+            _keras_tasks.add(self.module)
+            del model
+        with new_keras_session(seed):
+            return self.module.model()
+
+    def _refuse_unsupported_state(self, model: Module) -> None:
+        with self.blamed("the state_dict() of model()"):
+            state = model.state_dict(keep_vars=True)
+        for name, value in state.items():
+            if not isinstance(value, torch.Tensor):
+                raise TaskError(
+                    f"{self.path}: the state_dict() of model() has {_form(value)} as {visible(name)}, expected only "
+                    "tensors: use layers that are not quantised, and keep extra state in buffers"
+                )
+            if value.requires_grad and (reason := describe_unsupported(value)):
+                remedy = "store torch.view_as_real() of it" if value.is_complex() else "convert it to one of these"
+                raise TaskError(
+                    f"{self.path}: the weight {visible(name)} of model() {reason}, expected a dense tensor of "
+                    f"bfloat16, float16, float32 or float64: {remedy}"
+                )
 
     def _refuse_unsupported_base(self, model: Module) -> None:
         frozen = [(name, each) for name, each in model.named_parameters() if not each.requires_grad]
@@ -112,7 +146,7 @@ class Task:
 
     def train(self, model: Module, source: str, round_: int) -> None:
         """Let the task train `model` in place."""
-        with self.blamed("train()"):
+        with share_with_children(self.imported), self.blamed("train()"):
             found = self.module.train(model, source, round_)
         if isinstance(found, Module) and not set(map(id, found.parameters())) & set(map(id, model.parameters())):
             raise TaskError(
@@ -236,7 +270,7 @@ def load_task(path: Path, table: Table | None = None, approved_sha256: str | Non
         source.run(module)
     if missing := [name for name in ("model", "data") if not callable(getattr(module, name, None))]:
         raise TaskError(f"{path}: expected functions model() and data(); {' and '.join(missing)} missing")
-    return task
+    return replace(task, imported=record_import(source, table, module))
 
 
 def task_of(functions: Mapping[str, Callable[..., Any]], version: str) -> Task:

@@ -33,6 +33,13 @@ def count_writes(tensor: Tensor) -> int | None:
     return getattr(tensor, "_version", None)
 
 
+def find_tensor_hooks(tensor: Tensor) -> list[dict[int, Any]]:
+    """Return the dictionaries that hold hooks on a tensor's gradient. Without them, the preflight finds new hooks."""
+    on_gradient = getattr(tensor, "_backward_hooks", None)
+    on_sum = getattr(tensor, "_post_accumulate_grad_hooks", None)
+    return [on_gradient or {}, on_sum or {}] if on_gradient or on_sum else []
+
+
 def find_tensor_registries(layer: nn.Module) -> list[dict[str, Any]]:
     """Return the dictionaries that hold a layer's own parameters and buffers; as a fallback, all its dictionaries."""
     attributes = vars(layer)
@@ -45,7 +52,7 @@ def find_tensor_registries(layer: nn.Module) -> list[dict[str, Any]]:
 def pretend_to_compile() -> Iterator[None]:
     """Make `torch.compiler.is_compiling()` true, so that models avoid branching on values where they can.
 
-    Without the flag nothing changes, and a model that branches on values is refused.
+    Without the flag nothing changes, and a model that branches on values takes the general path.
     """
     flags = vars(torch.compiler)
     before = {name: flags[name] for name in ("_is_compiling_flag",) if name in flags}

@@ -14,6 +14,8 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.public import BASE
 from fedbucket.exchange.visible import visible
 from fedbucket.exchange.weights import layout
+from fedbucket.learners.neural.batch_norm import apply_recorded_conversion
+from fedbucket.learners.neural.derived_buffers import list_spectral_vectors, refresh_buffers
 from fedbucket.learners.neural.frozen_weights import frozen, refuse_other_base
 from fedbucket.learners.neural.tensor_digests import has_values
 
@@ -53,6 +55,8 @@ def fitted(
     """
     if given.keys() == {f"arr_{number}" for number in range(len(module.state_dict()))}:
         given = {name: given[f"arr_{number}"] for number, name in enumerate(module.state_dict())}
+    apply_recorded_conversion(module, given)
+    given = _with_spectral_vectors(module, given)
     refuse_changed_base(task, [name for name in base.keys() & given.keys() if not has_values(base[name], given[name])])
     given = {name: array for name, array in given.items() if name not in base}
     state, first = {name: each for name, each in module.state_dict().items() if name not in base}, tied(module)
@@ -87,7 +91,8 @@ def refuse_changed_base(task: Path, changed: Collection[str]) -> None:
 def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
     """Copy the weight file `data` into `module`, name by name.
 
-    The module keeps the base that it has: what it freezes and the file lacks.
+    The module keeps the base that it has: what it freezes and the file lacks. Batch normalisation is converted as the
+    file records it, and buffers that depend only on the weights are recomputed.
 
     Args:
         checks_base: False if the caller compares the base's digest on another module of the same task.
@@ -98,6 +103,8 @@ def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
         InvalidTensorFile: the file is unsound.
     """
     arrays, base = layout.load(data), layout.layout_of(data).metadata.get(BASE)
+    apply_recorded_conversion(module, arrays)
+    arrays = _with_spectral_vectors(module, arrays)
     state = module.state_dict()
     if base is not None:
         kept = {name: tensor for name, tensor in frozen(module).items() if name not in arrays}
@@ -111,6 +118,7 @@ def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
             "change: use the original task, or start a new federation (`fedbucket run`: in another folder, --out)"
         )
     _copy(arrays, state)
+    refresh_buffers(module)
 
 
 def arrays_of(state: Mapping[str, torch.Tensor]) -> dict[str, NDArray[Any]]:
@@ -125,6 +133,13 @@ def views_of(state: Mapping[str, torch.Tensor]) -> dict[str, NDArray[Any]]:
         value = tensor.detach().cpu()
         found[name] = (value.float() if value.dtype == torch.bfloat16 else value).numpy()
     return found
+
+
+def _with_spectral_vectors(module: Module, arrays: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+    """Return the arrays with a fixed start for each power iteration whose vectors the file leaves out."""
+    shapes = {name: module.get_buffer(name).shape for name in list_spectral_vectors(module) - arrays.keys()}
+    starts = {name: torch.randn(shape, generator=torch.Generator().manual_seed(0)) for name, shape in shapes.items()}
+    return {**arrays, **views_of(starts)}
 
 
 def _copy(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor]) -> None:

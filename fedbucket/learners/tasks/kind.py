@@ -16,6 +16,7 @@ from fedbucket.learners.flow_results import describe_flow, read_absences
 from fedbucket.learners.kind import Description, ModelKind, TaskCode
 from fedbucket.learners.tasks.initial_weights import find_adapter, given_weights, read_base
 from fedbucket.learners.tasks.method_text import describe_training
+from fedbucket.learners.tasks.normalisation import describe_treatments, read_treatments
 from fedbucket.models.table_model import TableModel
 from fedbucket.results.study import StudyResult
 
@@ -66,13 +67,17 @@ class TaskKind(ModelKind):
         return weights_differ(first, open_model(store, self.settings.name, round_))
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
+        treatments = read_treatments(store, self.settings, round_) if round_ else {}
+        results = {"batch_norm": treatments} if treatments else {}
         if self.settings.table is None or not round_:
-            return {}
-        return describe_flow(self.settings, None, read_absences(store, self.settings, (), round_))
+            return results
+        return results | describe_flow(self.settings, None, read_absences(store, self.settings, (), round_))
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         """Return only the methods. A task's metrics are those of its rounds, which every run records."""
         methods = tuple(describe_training(self.settings))
+        if "batch_norm" in fields:
+            methods += (describe_treatments(fields["batch_norm"]),)
         return StudyResult("Federated model", methods=methods, last_stage="Used for training")
 
     @classmethod

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from fedbucket.exchange.masking.numbers import noises
-from fedbucket.exchange.settings import TITLES, FederationSettings
+from fedbucket.exchange.settings import TITLES, FederationSettings, TrainSettings
 from fedbucket.results.names import Names
 from fedbucket.wording import count, series, short
 
@@ -34,6 +34,8 @@ def describe_training(settings: FederationSettings) -> Iterator[str]:
     yield _describe_local_training(settings)
     if train.gradient_clip is not None and not settings.is_external:
         yield f"The gradient of each step was clipped to an L2 norm of {short(train.gradient_clip)}."
+    if not settings.is_external:
+        yield from _describe_memory_savings(train)
     if settings.round.max_update_norm is not None:
         yield f"Updates were limited to an L2 norm of {short(settings.round.max_update_norm)}."
     if (guarantee := settings.guarantee) is not None:
@@ -46,6 +48,13 @@ def describe_training(settings: FederationSettings) -> Iterator[str]:
             yield f"Each site added a share of the noise, and any {noises(settings)} sites together added all of it."
         elif settings.secure_aggregation is not None:
             yield "Each site added all of its noise before masking, so ε did not depend on secure aggregation."
+
+
+def _describe_memory_savings(train: TrainSettings) -> Iterator[str]:
+    if train.micro_batch is not None:
+        yield f"Gradients were accumulated over at most {count(train.micro_batch, 'example')} at a time."
+    if train.precision == "bfloat16":
+        yield "Training used mixed precision with bfloat16."
 
 
 def _describe_server_optimizer(settings: FederationSettings) -> Iterator[str]:

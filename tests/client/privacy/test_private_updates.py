@@ -261,7 +261,7 @@ def test_a_model_that_keeps_statistics_of_its_examples_is_refused_before_anythin
     for mechanism in MECHANISMS:
         (tmp_path / mechanism).mkdir()
         federation = real(tmp_path / mechanism, agreed(mechanism), statistics)
-        with pytest.raises(TaskError, match=r"layer '1': .* got BatchNorm1d, .* replace it with GroupNorm"):
+        with pytest.raises(TaskError, match=r"layer '1': .* BatchNorm1d is converted to GroupNorm.* --task"):
             federation.train()
         assert federation.charges() == []
         assert federation.uploads() == {}

@@ -11,6 +11,7 @@ from torch.nn import functional
 from fedbucket.client.privacy.audit import audit
 from fedbucket.learners.neural import private_steps
 from fedbucket.learners.neural.per_example.clipped_sum import UnsupportedModel
+from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.slots import enough_slots
 from fedbucket.learners.neural.private_steps import DpSgd, dp_sgd, one_step
 from tests.places.search import hostile
@@ -211,6 +212,7 @@ def test_what_comes_out_is_audited_at_what_is_claimed():
     sources = np.random.default_rng(11)
     settings = replace(SETTINGS, sampling_probability=1.0, noise_multiplier=0.5)
     x, y = torch.tensor([[1.0]]), torch.zeros(1)
+    own = OwnModel()  # so that the path is chosen once
 
     def weight_after(canary_present):
         model = nn.Linear(1, 1, bias=False)
@@ -223,6 +225,7 @@ def test_what_comes_out_is_audited_at_what_is_claimed():
             settings,
             normals=sources.standard_normal,
             uniforms=sources.random,
+            own=own,
         )
         return float(difference["weight"][0, 0])
 

@@ -365,7 +365,11 @@ def test_weights_that_training_leaves_alone_get_no_noise(tmp_path: Path, unit: s
 @pytest.mark.parametrize(
     ("model", "train", "said"),
     [
-        ("torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.BatchNorm1d(3))", {}, "layer '1'.*GroupNorm"),
+        (
+            "torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.BatchNorm1d(3, track_running_stats=False))",
+            {"batch_norm": "stored"},
+            "layer '1' has no stored statistics",
+        ),
         ("torch.nn.Sequential(torch.nn.Linear(2, 3))", {"local_epochs": 2}, "set local_epochs = 1"),
     ],
 )

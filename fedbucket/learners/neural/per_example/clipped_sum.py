@@ -1,4 +1,4 @@
-"""Gradients of single examples, clipped and summed: the sum moves by at most C when an example joins or leaves.
+"""The vectorised path: a sum of clipped gradients, which moves by at most C when an example joins or leaves.
 
 Every gradient is taken under `torch.func.vmap`: as far as its code can tell, the model sees one example at a time, so
 that a clipped gradient depends on its own example alone whatever the model does. What is left of an example's
@@ -67,9 +67,11 @@ class ClippedSum(NamedTuple):
     non_finite: int
 
 
-def warn_of_zeros(non_finite: int, examples: int) -> None:
-    """Log, for the client's own people, how many examples counted as 0."""
-    if non_finite:
+def warn_of_zeros(non_finite: int, examples: int, error: BaseException | None = None) -> None:
+    """Log, for the client's own people, how many examples counted as 0, and the last error that one raised."""
+    if error is not None:
+        log.warning("%d of %d examples count as 0. The last error was %r", non_finite, examples, error)
+    elif non_finite:
         log.warning(_NOT_FINITE, non_finite, examples)
 
 
@@ -204,14 +206,8 @@ class ClippedGradients:
         x, y = map_tensors(lambda examples: examples.new_zeros((1, *examples.shape[1:])), (inputs, targets))
         example = map_tensors(lambda examples: examples[0].clone(), (x, y))
         if not (layers := find_layers(self._model, self._loss, parameters, *map(as_batch, example))):
-            try:
-                with room_for(1, parameters, layers):
-                    self._gradients(parameters, x, y)
-            except UnsupportedModel:
-                raise  # it says why
-            except Exception:
-                log.error('the task fails on an empty slot, which unit "example" fills with zeros as input and target')
-                raise
+            with room_for(1, parameters, layers):
+                self._gradients(parameters, x, y)
         return layers
 
     def _gradients(self, parameters: dict[str, Tensor], x: Any, y: Any) -> list[Gradient | Product]:

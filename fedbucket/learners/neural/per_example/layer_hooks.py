@@ -248,7 +248,7 @@ def find_layers(model: nn.Module, loss: Loss, parameters: Mapping[str, Tensor], 
             with one_at_a_time(taps):
                 value = loss(output_of(model, leaves, x), y)
         except Exception as error:  # noqa: BLE001 - what fails on a made-up example need not fail on real ones
-            log.info("the model fails on zeros, so per-example gradients use the slower general method: %r", error)
+            log.debug("the model fails on zeros, so no layer is tapped: %r", error)
             return {}
     used = list(taps.calls) if value.requires_grad else []
     others = torch.autograd.grad(value, [leaves[name] for name in used], allow_unused=True) if used else ()

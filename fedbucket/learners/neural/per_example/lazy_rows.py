@@ -7,6 +7,8 @@ and its slot alone, as in `learners.neural.per_example.slots`.
 Where shapes vary, most places of a pass would be holes. So rows of different blocks may share a pass, each in its own
 place. Other rows then decide which pass a row is in, but that changes only the order of a float64 sum, which
 `clipped_sum.rounding` covers.
+
+A row that `path_choice` does not vectorise is a hole in all passes, and `general_path` adds its gradient.
 """
 
 from collections import defaultdict
@@ -20,15 +22,21 @@ import torch
 from torch import nn
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
+from fedbucket.exchange.checks import positive
+from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients, ClippedSum, rounding, warn_of_zeros
+from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, allocate_sums, draw_key
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
-from fedbucket.learners.neural.per_example.slots import HOLE, Slots, micro_batches
+from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained
+from fedbucket.learners.neural.per_example.slots import HOLE, Slots, micro_batches, seated
+from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics
 from fedbucket.learners.neural.snapshots import resume, snapshot
-from fedbucket.learners.neural.structures import describe_layout, join_rows, list_tensors
+from fedbucket.learners.neural.structures import describe_layout, join_rows, list_leaves, list_tensors
 
 _SLOTS = ".slots"  # in a checkpoint; no parameter's name begins with a dot
 _SHARED_SLOTS = 512  # whose rows may share passes; a checkpoint can be saved only after all of them
 _SHARED_BYTES = 2**24  # of rows that wait for their pass
+_GENERAL_BLOCK = 16  # rows on the general path after which a checkpoint can be saved
 
 _Waiting = defaultdict[tuple[Hashable, int], list[dict[int, Any]]]  # by shape and size, each pass's rows by place
 
@@ -42,6 +50,19 @@ class Pass(NamedTuple):
     slots: Slots
 
 
+class Work(NamedTuple):
+    """What is computed between two checkpoints.
+
+    Attributes:
+        done: how many slots are done after it.
+        singles: the rows that take the general path, by slot.
+    """
+
+    done: int
+    passes: list[Pass]
+    singles: dict[int, Row]
+
+
 @dataclass(frozen=True)
 class LazyRows:
     """A data set that is never held as a whole.
@@ -50,12 +71,14 @@ class LazyRows:
         load: returns (inputs, targets) of one row as a batch of one, on the model's device.
         block: how many slots are computed at a time. It must not depend on the data.
         shares_passes: whether rows of different blocks share passes.
+        is_common: as for `PathChooser`.
     """
 
     count: int
     load: Callable[[int], tuple[Any, Any]]
     block: int
     shares_passes: bool = False
+    is_common: Callable[[int], bool] | None = None
 
     def __len__(self) -> int:
         return self.count
@@ -64,21 +87,32 @@ class LazyRows:
         """Return the rows with these numbers, without loading them."""
         return replace(self, count=len(rows), load=lambda index: self.load(int(rows[index])))
 
-    def plan_passes(self, slots: Slots, done: int = 0) -> Iterator[tuple[int, list[Pass]]]:
-        """Yield, for the slots after the first `done`, some passes and how many slots are done after them."""
+    def plan_work(self, slots: Slots, is_vectorised: Callable[[Row], bool], done: int = 0) -> Iterator[Work]:
+        """Yield the work for the slots after the first `done`."""
         waiting: _Waiting = defaultdict(list)
+        singles: dict[int, Row] = {}
         held = 0
         for block in micro_batches(len(slots), self.block, done):
             seats = slots[block]
-            for place in np.flatnonzero(seats != HOLE):
+            for place in np.flatnonzero(seats != HOLE).tolist():
                 row = self.load(int(seats[place]))
-                if any(tensor.numel() for tensor in list_tensors(row[0])):  # an example without rows is a hole
-                    _seat_row(waiting[describe_layout(row), len(seats)], int(place), row)
+                if all(isinstance(leaf, torch.Tensor) and not leaf.numel() for leaf in list_leaves(row[0])):
+                    continue  # an example without rows is a hole
+                if is_vectorised(row):
+                    _seat_row(waiting[describe_layout(row), len(seats)], place, row)
                     held += sum(tensor.nbytes for tensor in list_tensors(row))
-            is_full = block.stop - done >= _SHARED_SLOTS or held >= _SHARED_BYTES
+                else:
+                    singles[block.start + place] = row
+            is_full = block.stop - done >= _SHARED_SLOTS or held >= _SHARED_BYTES or len(singles) >= _GENERAL_BLOCK
             if is_full or block.stop == len(slots) or not self.shares_passes:
-                yield block.stop, [_join_pass(*key, rows) for key, passes in waiting.items() for rows in passes]
-                waiting, held, done = defaultdict(list), 0, block.stop
+                passes = [_join_pass(*key, rows) for key, some in waiting.items() for rows in some]
+                yield Work(block.stop, passes, singles)
+                waiting, singles, held, done = defaultdict(list), {}, 0, block.stop
+
+
+def split_stacked(inputs: Any, targets: Any) -> LazyRows:
+    """Return two tensors as rows."""
+    return LazyRows(len(inputs), lambda index: (inputs[index, None], targets[index, None]), _GENERAL_BLOCK)
 
 
 def _seat_row(passes: list[dict[int, Any]], place: int, row: tuple[Any, Any]) -> None:
@@ -98,47 +132,100 @@ def _join_pass(layout: Hashable, places: int, rows: dict[int, Any]) -> Pass:
 
 
 class LazyClippedGradients:
-    """What `ClippedGradients` does, for `LazyRows`; the arguments and errors are the same."""
+    """What `ClippedGradients` does, for `LazyRows` and on both paths.
 
-    def __init__(self, model: nn.Module, loss: Loss, clip_norm: float) -> None:
-        ClippedGradients(model, loss, clip_norm)  # refuses an unsupported model, whether or not a row is sampled
-        self._model, self._loss, self._clip_norm = model, loss, clip_norm
+    Args:
+        own: what the paths are chosen by; None takes the model's present weights.
+
+    Attributes:
+        singles: how many rows of the last sum took the general path.
+        error: the last error that one of them raised. Both are private.
+    """
+
+    def __init__(self, model: nn.Module, loss: Loss, clip_norm: float, own: OwnModel | None = None) -> None:
+        refuse_batch_statistics(model)  # whether or not a row is sampled
+        if not any(parameter.requires_grad for parameter in model.parameters()):
+            raise UnsupportedModel("model: expected a parameter with requires_grad, got none")
+        self._model, self._loss, self._clip_norm = model, loss, positive("clip_norm", clip_norm)
+        self._own = own or copy_trained(model)
         self._by_shape: dict[tuple[Hashable, int], ClippedGradients] = {}
+        self.singles = 0
+        self.error: BaseException | None = None
 
     def __call__(self, rows: LazyRows, slots: Slots, saves: Checkpointer = NO_CHECKPOINTS) -> ClippedSum:
         """Return the sum over the rows that have a slot."""
-        trained = {name: each for name, each in self._model.named_parameters() if each.requires_grad}
-        sums = {name: torch.zeros(p.shape, dtype=torch.float64, device=p.device) for name, p in trained.items()}
-        clip_norm = self._clip_norm * (1 - rounding(len(slots), sum(total.numel() for total in sums.values())))
+        total, sums = allocate_sums(self._model)
+        clip_norm = self._clip_norm * (1 - rounding(len(slots), len(total)))
         kept = {**sums, _SLOTS: torch.from_numpy(slots.copy())}
-        begun = resume(saves, kept, None)
-        non_finite = begun.get("non_finite", 0)
-        for done, passes in rows.plan_passes(kept[_SLOTS].numpy(), begun.get("slots", 0)):
-            for layout, inputs, targets, own in passes:
+        place: dict[str, Any] = {"slots": 0, "non_finite": 0, "key": draw_key().hex()}
+        place |= resume(saves, kept, None)
+        general = GeneralPath(self._model, self._loss, self._own.load_base)
+        is_vectorised = choose_paths(general, self._own, rows)
+        self.singles, self.error = 0, None
+        for done, passes, singles in rows.plan_work(kept[_SLOTS].numpy(), is_vectorised, place["slots"]):
+            for layout, inputs, targets, seats in passes:
                 if (key := (layout, len(slots))) not in self._by_shape:
                     self._by_shape[key] = ClippedGradients(
                         self._model, self._loss, clip_norm, rows.block, in_float64=rows.shares_passes
                     )
-                non_finite += self._by_shape[key].add_to(sums, inputs, targets, own)
-            saves.step_done(partial(snapshot, kept, None, {"slots": done, "non_finite": non_finite}))
-        warn_of_zeros(non_finite, len(rows))
-        return ClippedSum(sums, non_finite)
+                with general.isolate():
+                    place["non_finite"] += self._by_shape[key].add_to(sums, inputs, targets, seats)
+            if singles:
+                general.error = self.error  # and not that of a trial
+                place["non_finite"] += general.add_clipped(total, singles, clip_norm, bytes.fromhex(place["key"]))
+                self.singles, self.error = self.singles + len(singles), general.error
+            saves.step_done(partial(snapshot, kept, None, place | {"slots": done}))
+        warn_of_zeros(place["non_finite"], len(rows), self.error)
+        return ClippedSum(sums, place["non_finite"])
+
+
+def choose_paths(general: GeneralPath, own: OwnModel, rows: LazyRows) -> Callable[[Row], bool]:
+    """Return whether a row is vectorised. None is if they are computed one at a time anyway."""
+    if rows.block < _GENERAL_BLOCK:
+        return lambda _: False
+    return PathChooser(general, own, rows.is_common).is_vectorised
+
+
+@dataclass(frozen=True)
+class RowSums:
+    """Clipped sums over samples of a data set. `stacked` is set if all rows are vectorised from two tensors."""
+
+    rows: LazyRows
+    lazy: LazyClippedGradients
+    stacked: tuple[ClippedGradients, Any, Any] | None = None
+
+    def __call__(self, sample: Slots | None, slots: Slots, saves: Checkpointer) -> ClippedSum:
+        """Return the sum over the rows whose numbers are in `sample`, or over all if it is None."""
+        if self.stacked is None:
+            return self.lazy(self.rows if sample is None else self.rows[sample], slots, saves)
+        gradients, inputs, targets = self.stacked
+        chosen = slice(None) if sample is None else sample
+        return gradients(inputs[chosen], targets[chosen], slots, saves)
 
 
 def bind_rows(
-    model: nn.Module, loss: Loss, clip_norm: float, micro_batch: int | None, inputs: Any, targets: Any
-) -> Callable[[Slots | None, Slots, Checkpointer], ClippedSum]:
+    model: nn.Module,
+    loss: Loss,
+    clip_norm: float,
+    micro_batch: int | None,
+    inputs: Any,
+    targets: Any,
+    own: OwnModel | None = None,
+) -> RowSums:
     """Return sum(sample, slots, saves) over two tensors or, if `inputs` is one, over `LazyRows`.
 
-    The sample has the numbers of the rows to take, or is None for all.
+    The rows of two tensors have one shape, which no row decides. So here a task's error is raised if it fails on every
+    synthetic row.
     """
+    own = own or copy_trained(model)
+    lazy = LazyClippedGradients(model, loss, clip_norm, own)
     if isinstance(inputs, LazyRows):
-        lazy = LazyClippedGradients(model, loss, clip_norm)
-        return lambda sample, slots, saves: lazy(inputs if sample is None else inputs[sample], slots, saves)
-    stacked = ClippedGradients(model, loss, clip_norm, micro_batch)
-
-    def sum_stacked(sample: Slots | None, slots: Slots, saves: Checkpointer) -> ClippedSum:
-        chosen = slice(None) if sample is None else sample
-        return stacked(inputs[chosen], targets[chosen], slots, saves)
-
-    return sum_stacked
+        return RowSums(inputs, lazy)
+    chooser = PathChooser(GeneralPath(model, loss, own.load_base), own)
+    rows, like = split_stacked(inputs, targets), seated((inputs, targets), np.array([HOLE]))
+    if chooser.is_vectorised(like):
+        return RowSums(rows, lazy, (ClippedGradients(model, loss, clip_norm, micro_batch), inputs, targets))
+    error = chooser.find_constant_error(like)
+    if error is not None:
+        raise error
+    return RowSums(rows, lazy)

@@ -1,4 +1,4 @@
-"""Layers that no proof for single examples covers are refused by name, with what to take instead."""
+"""What the vectorised path refuses. The general path takes all of it, except statistics of a batch."""
 
 import traceback
 from collections.abc import Callable, Mapping, Sequence
@@ -8,7 +8,9 @@ from torch import nn
 from torch.utils import checkpoint
 
 from fedbucket.exchange.errors import UnsupportedModel
+from fedbucket.learners.neural.keras_models import enable_random_layers
 from fedbucket.learners.neural.torch_internals import is_batch_norm, is_instance_norm
+from fedbucket.learners.tasks.normalisation import GROUPS
 
 _UNMAPPED = (nn.GRU, nn.RNN, nn.RNNCellBase)  # vmap fails on them, in words that say nothing; torch 2.13 maps LSTM only
 _UNEVEN = {"poisson", "binomial", "_standard_gamma", "_sample_dirichlet", "rrelu", "rrelu_"}
@@ -20,10 +22,18 @@ _SCALES = "scales its weights by the examples that it sees; leave max_norm out"
 
 def start_training(model: nn.Module, private: bool) -> None:
     """Put a model in training mode. Under privacy, a batch norm whose weights are frozen keeps its statistics too."""
-    model.train()
+    enable_random_layers(model.train())
     for layer in model.modules() if private else ():
         if is_batch_norm(layer) and layer.affine and not any(each.requires_grad for each in layer.parameters()):
             layer.eval()
+
+
+def uses_batch_statistics(layer: nn.Module) -> bool:
+    """Return whether a layer, in its present mode, mixes the examples of a batch or keeps statistics of them."""
+    if hasattr(layer, GROUPS):
+        return False
+    keeps_statistics = is_instance_norm(layer) and layer.track_running_stats
+    return bool(keeps_statistics or is_batch_norm(layer)) and (layer.training or not layer.track_running_stats)
 
 
 def refuse_batch_statistics(model: nn.Module) -> None:
@@ -32,8 +42,7 @@ def refuse_batch_statistics(model: nn.Module) -> None:
     A layer in evaluation mode with stored statistics is a fixed affine map of each row, and passes.
     """
     for name, layer in model.named_modules():
-        running = is_instance_norm(layer) and layer.track_running_stats
-        if (running or is_batch_norm(layer)) and (layer.training or not layer.track_running_stats):
+        if uses_batch_statistics(layer):
             raise UnsupportedModel(
                 f"layer {name!r}: expected one that treats each example independently, got {type(layer).__name__}, "
                 "which keeps statistics of the whole batch; replace it with GroupNorm or, if it is pretrained, "

@@ -8,7 +8,6 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from fedbucket.exchange.errors import TaskError
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients, UnsupportedModel
 from fedbucket.learners.neural.per_example.layer_hooks import find_layers
 from fedbucket.learners.neural.per_example.slots import random_slots
@@ -535,13 +534,12 @@ def test_a_buffer_that_sends_one_row_out_of_its_table_raises_no_error():
 
 
 @pytest.mark.parametrize("rows", [15, 16])
-def test_a_task_that_fails_on_a_hole_fails_whether_or_not_a_row_is_missing(rows, caplog):
+def test_a_task_that_fails_on_a_hole_fails_whether_or_not_a_row_is_missing(rows):
     def from_one(output, y):
         return functional.cross_entropy(output, y - 1)
 
     with pytest.raises(RuntimeError, match="out of bounds"):
         clipped_gradient_sum(nn.Linear(6, 3), from_one, torch.ones(rows, 6), torch.ones(rows).long(), 1.0)
-    assert "fails on an empty slot" in caplog.text
 
 
 def test_a_layer_with_two_names_keeps_its_parameters(generator):
@@ -628,10 +626,10 @@ def test_a_buffer_carries_no_row_into_the_count_of_later_ones():
     assert right_answers(model, x, y, in_order(640)) == 639
 
 
-def test_a_model_that_fails_on_a_hole_counts_nothing_though_no_row_is_missing():
+def test_a_model_that_fails_on_a_hole_is_counted_on_the_general_path():
     model = uneven(lambda x: x.gather(1, x.long() - 1))
-    with pytest.raises(TaskError, match="an empty slot"):
-        right_answers(model, torch.ones(16, 6), torch.ones(16).long(), in_order(16))
+    x = torch.ones(15, 6)
+    assert right_answers(model, x, model(x).argmax(1), in_order(15)) == 15
 
 
 def test_a_model_that_fails_on_a_made_up_example_is_trained_the_general_way(generator):

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural import training
+from fedbucket.learners.neural import correct_count
 from fedbucket.learners.neural.per_example import clipped_sum, kernel_probe
 from fedbucket.learners.neural.per_example.slots import HOLE
 from fedbucket.learners.neural.task import Task
@@ -78,13 +78,14 @@ def movement_of_sum():
 def movement_of_count():
     task = Task(Path("task.py"), SimpleNamespace())
     first, second = (
-        training.count_correct(task, Magnifier(), TensorDataset(x, 1 - y), "cpu", slots) for x, y, slots in neighbours()
+        correct_count.count_correct(task, Magnifier(), TensorDataset(x, 1 - y), "cpu", slots)
+        for x, y, slots in neighbours()
     )
     return abs(first - second)
 
 
 @pytest.mark.usefixtures("faulty_build")
-@pytest.mark.parametrize(("module", "movement"), [(clipped_sum, movement_of_sum), (training, movement_of_count)])
+@pytest.mark.parametrize(("module", "movement"), [(clipped_sum, movement_of_sum), (correct_count, movement_of_count)])
 def test_on_a_faulty_build_the_bound_holds_only_with_the_probe(module, movement, monkeypatch, caplog):
     assert movement() <= 1
     assert caplog.text.count("one at a time") == 1

@@ -152,7 +152,7 @@ def test_an_example_with_any_rows_changes_the_sum_by_its_own_clipped_gradient_al
 def test_rows_that_share_passes_keep_their_places_and_are_summed_in_float64(monkeypatch):
     rows = [(torch.full((1, 1 + at % 8, 2), float(at)), torch.tensor([0])) for at in range(100)]
     slots = random_slots(100, 128, np.random.default_rng(0).random)
-    ((_, passes),) = LazyRows(100, rows.__getitem__, 16, True).plan_passes(slots)
+    ((_, passes, _),) = LazyRows(100, rows.__getitem__, 16, True).plan_work(slots, lambda _: True)
     seats = [(int(each.inputs[row, 0, 0]), at) for each in passes for at, row in enumerate(each.slots) if row != HOLE]
     assert sorted(seats) == sorted((row, slot % 16) for slot, row in enumerate(slots) if row != HOLE)
     assert len(passes) < 30

@@ -1,0 +1,37 @@
+"""Object detection with Hungarian matching, as in DETR."""
+
+import torch
+from _rows import image, label, rows
+from transformers import YolosConfig, YolosForObjectDetection
+
+
+def example():
+    boxes = int(torch.randint(1, 4, ()))
+    return image(3, 32, 32), {"class_labels": label(boxes), "boxes": 0.2 + 0.2 * torch.rand(boxes, 4)}
+
+
+def model():
+    return YolosForObjectDetection(
+        YolosConfig(
+            hidden_size=16,
+            num_hidden_layers=2,
+            num_attention_heads=2,
+            intermediate_size=32,
+            image_size=[32, 32],
+            patch_size=8,
+            num_detection_tokens=5,
+        )
+    )
+
+
+def data(source, split):
+    return rows(source, split, example)
+
+
+def collate(examples):
+    images, labels = zip(*examples, strict=True)
+    return {"pixel_values": torch.stack(images), "labels": list(labels)}
+
+
+def metrics(output, target):
+    return {"loss": output["loss"].item()}

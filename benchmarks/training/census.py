@@ -1,0 +1,159 @@
+"""Common architectures: whether they train, and their clipped sums and CPU time beside a plain loop.
+
+    pip install --no-deps -r benchmarks/training/architectures/requirements.txt
+    python -m benchmarks.training.census [NAME ...] [--runs]
+
+The plain loop takes one backward pass per example, and clips and sums in float64. Sums are compared without random
+draws, and times are the least of three sums of 64 examples in training mode. `--runs` adds two rounds at three sites,
+with the settings of `fedbucket new`, with and without `--epsilon 4`.
+"""
+
+import logging
+import os
+import re
+import statistics
+import subprocess
+import sys
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
+
+import click
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.data import default_collate
+
+import fedbucket
+from benchmarks.printing import publish
+from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.learners.neural.batch_norm import convert_batch_norms
+from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
+from fedbucket.learners.neural.per_example.path_choice import PathChooser
+from fedbucket.learners.neural.private_training import private_rows
+from fedbucket.learners.neural.structures import call_model
+from fedbucket.learners.neural.task import Task, load_task
+
+_TASKS = Path(__file__).resolve().parent / "architectures"
+_ROWS, _REPEATS = 64, 3
+_TOLERANCE = 1e-3
+
+
+def sum_plainly(task: Task, model: nn.Module, examples: Any) -> Tensor:
+    """Return the sum of the examples' gradients, each clipped to 1."""
+    weights = [each for each in model.parameters() if each.requires_grad]
+    collate = getattr(task.module, "collate", default_collate)
+    total = torch.zeros(sum(map(Tensor.numel, weights)), dtype=torch.float64)
+    for example in examples:
+        inputs, targets = task.split_example(collate([example]), "")
+        parts = torch.autograd.grad(task.loss(call_model(model, inputs), targets), weights, materialize_grads=True)
+        gradient = torch.cat([each.reshape(-1) for each in parts]).double()
+        total += gradient / gradient.norm().clamp(min=1)
+    return total
+
+
+def sum_privately(sums: RowSums) -> Tensor:
+    """Return fedbucket's sum over all rows, flat."""
+    return torch.cat([each.reshape(-1) for each in sums(None, np.arange(_ROWS), NO_CHECKPOINTS).tensors.values()])
+
+
+def sum_generally(sums: RowSums) -> Tensor:
+    """Return the sum as if no shape could be vectorised."""
+    with patch.object(PathChooser, "is_vectorised", lambda *_: False):
+        return sum_privately(sums)
+
+
+@contextmanager
+def without_draws(model: nn.Module) -> Iterator[None]:
+    """Turn dropout off, and replace the draws of the autoencoder and the diffusion model by constants."""
+    model.train(getattr(model, "is_gradient_checkpointing", False))  # which needs training mode, and has no dropout
+    with (
+        patch("torch.randn_like", torch.ones_like),
+        patch("torch.randint", lambda high, size: torch.full(size, high // 2)),
+    ):
+        yield
+
+
+def measure_seconds(work: Callable[[], object]) -> float:
+    start = time.process_time()
+    work()
+    return time.process_time() - start
+
+
+def compare(name: str) -> dict[str, Any]:
+    """Return a model's path, its CPU times as multiples of the plain loop's, and the relative error of its sums."""
+    task = load_task(_TASKS / f"{name}.py")
+    model, examples = task.model(0), task.module.data("1", "train")
+    convert_batch_norms(model, "auto")
+
+    def bind() -> RowSums:
+        return bind_rows(model, task.loss, 1.0, None, *private_rows(task, examples, "cpu", None))
+
+    sum_privately(bind())  # loads kernels
+    default, general = bind(), bind()
+    ways = (lambda: sum_plainly(task, model, examples), lambda: sum_privately(default), lambda: sum_generally(general))
+    seconds = np.array([[measure_seconds(way) for way in ways] for _ in range(_REPEATS)])
+    loop, by_default, one_by_one = seconds.min(axis=0).tolist()
+    with without_draws(model):
+        expected = sum_plainly(task, model, examples)
+        error = max((way(bind()) - expected).norm() / expected.norm() for way in (sum_privately, sum_generally))
+    return {
+        "path": {0: "vectorised", _ROWS: "general"}.get(default.lazy.singles, "both"),
+        "default": round(by_default / loop, 2),
+        "default, with trials": round(seconds.item(0, 1) / loop, 2),
+        "general": round(one_by_one / loop, 2),
+        "error": float(f"{error:.1e}"),
+    }
+
+
+def create_study(folder: Path, examples: int, *options: str) -> Path:
+    """Return the folder of `fedbucket new`, whose three sites have the sources "1" to "3"; the test set is "4"."""
+    subprocess.run(
+        [sys.executable, "-m", "fedbucket", "new", "study", *options], cwd=folder, check=True, capture_output=True
+    )
+    study = folder / "study"
+    values = [(study / "federation.toml", "examples", str(examples)), (study / "local.toml", "test", '"4"')]
+    values += [(path, "data", f'"{at}"') for at, path in enumerate(sorted(study.glob("clients/*.toml")), 1)]
+    for path, key, value in values:
+        path.write_text(re.sub(rf"(?m)^{key} = .*$", f"{key} = {value}", path.read_text()))
+    return study
+
+
+def trains(name: str, is_private: bool) -> bool:
+    """Return whether a run of two rounds ends as intended, with a model that loads."""
+    with TemporaryDirectory() as folder:
+        study = create_study(Path(folder), _ROWS, *(["--epsilon", "4"] if is_private else []))
+        (study / "task.py").write_text((_TASKS / f"{name}.py").read_text())
+        (study / "_rows.py").write_text((_TASKS / "_rows.py").read_text())
+        changes = {"rounds": 2} if is_private else {"rounds": 2, "train.learning_rate": 0.001}
+        run = fedbucket.run(study, out=study / "run", changes=changes, simulate=True, baselines=False, quiet=True)
+        return run.summary["exit_status"] == 0 and isinstance(run.model(), nn.Module)
+
+
+@click.command()
+@click.argument("names", nargs=-1)
+@click.option("--runs", is_flag=True, help="Also run a federation of each model, with and without privacy.")
+@click.option("--out", type=click.Path(path_type=Path), help="A file for the results.")
+def main(names: tuple[str, ...], runs: bool, out: Path | None) -> None:
+    os.environ["KERAS_BACKEND"] = "torch"
+    torch.set_num_threads(1)
+    logging.disable(logging.WARNING)
+    warnings.simplefilter("ignore")
+    models = {}
+    for name in names or sorted(path.stem for path in _TASKS.glob("[a-z]*.py")):
+        models[name] = compare(name)
+        if runs:
+            models[name]["trains"] = trains(name, is_private=True) and trains(name, is_private=False)
+        click.echo(f"{name}: {models[name]}", err=True)
+    publish({"models": models, "median, general": statistics.median(each["general"] for each in models.values())}, out)
+    if not all(each["error"] < _TOLERANCE and each.get("trains", True) for each in models.values()):
+        sys.exit("a sum differs from the plain loop's, or a run failed")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,78 @@
+"""The gradient of one step of the built-in trainer: at once or accumulated, in the weights' precision or bfloat16."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn import Module
+from torch.utils.data import Dataset
+
+from fedbucket.exchange.settings import TrainSettings
+from fedbucket.learners.neural.classes import IGNORED, predicts_next_token
+from fedbucket.learners.neural.collation import Batch, compute_loss, load_batches
+from fedbucket.learners.neural.task import Task
+
+
+def limit_micro_batch(settings: TrainSettings, own_limit: int | None) -> TrainSettings:
+    """Return the settings with a client's own `micro_batch`, if that is smaller and the study accumulates gradients."""
+    if settings.micro_batch is None or own_limit is None:
+        return settings
+    return settings.model_copy(update={"micro_batch": min(settings.micro_batch, own_limit)})
+
+
+def use_precision(settings: TrainSettings, device: str) -> AbstractContextManager[Any]:
+    """Return the context of a forward pass. Weights, gradients and the optimizer keep their own dtype."""
+    if settings.precision == "full":
+        return nullcontext()
+    return torch.autocast(torch.device(device).type, torch.bfloat16)
+
+
+def accumulate_gradient(
+    task: Task, module: Module, dataset: Dataset[Any], rows: Sequence[int], settings: TrainSettings, device: str
+) -> float:
+    """Set the weights' gradients to those of the mean loss of `rows`, and return that loss.
+
+    At most `settings.micro_batch` examples are loaded and computed at a time.
+    """
+    total, terms = 0.0, 0
+    for parts in _load_pieces(task, dataset, rows, settings.micro_batch or len(rows)):
+        weight = sum(_count_terms(task, module, part) for part in parts)
+        if not weight:
+            continue  # its mean loss is 0/0
+        with use_precision(settings, device):
+            loss = compute_loss(task, module, parts, device)
+        torch.autograd.backward(loss * (weight / len(rows)))
+        total, terms = total + loss.item() * weight, terms + weight
+    for parameter in module.parameters():
+        if parameter.grad is not None:
+            parameter.grad *= len(rows) / terms
+    return total / max(terms, 1)
+
+
+def densify_gradients(module: Module, settings: TrainSettings) -> None:
+    """Make sparse gradients dense, unless the step is one of plain SGD, which takes them as they are."""
+    if settings.optimizer == "sgd" and not (settings.momentum or settings.weight_decay or settings.gradient_clip):
+        return
+    for parameter in module.parameters():
+        if parameter.grad is not None and parameter.grad.is_sparse:
+            parameter.grad = parameter.grad.to_dense()
+
+
+def _load_pieces(task: Task, dataset: Dataset[Any], rows: Sequence[int], most: int) -> Iterator[list[Batch]]:
+    """Yield pieces of almost equal size: batch normalisation could not take a last piece of one row."""
+    pieces = [each.tolist() for each in np.array_split(rows, -(-len(rows) // most))]
+    yield from load_batches(task, dataset, batch_sampler=pieces, generator=torch.Generator())
+
+
+def _count_terms(task: Task, module: Module, batch: Batch) -> int:
+    """Return what a batch's loss is the mean of: its labels that count if it is the default loss, else its rows."""
+    labels = batch.targets
+    if not isinstance(labels, torch.Tensor) or not labels.ndim:
+        return batch.rows
+    if task.has_own_loss or labels.is_floating_point():
+        return len(labels)
+    if labels.ndim == 2 and predicts_next_token(module, batch.inputs):
+        labels = labels[:, 1:]
+    return int((labels != IGNORED).sum())

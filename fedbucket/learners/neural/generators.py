@@ -1,0 +1,80 @@
+"""The random number generators that a task's code may draw from: those of torch, NumPy and Python."""
+
+# ruff: noqa: TID251 - this module sets the generators' states, and draws nothing from them
+
+import hashlib
+import random
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+TWISTER_WORDS = slice(3, 627)  # where torch's state of a Mersenne Twister, in words of 8 bytes, has its 624 numbers
+
+_UNUSED_STATE = torch.Generator().get_state().numpy().view(np.int64)
+
+
+@contextmanager
+def keep_generators() -> Iterator[None]:
+    """Put the global generators back into their present states afterwards."""
+    python_state, numpy_state, torch_state = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    gpu_states = torch.cuda.get_rng_state_all() if _uses_gpu() else []
+    try:
+        yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+        torch.set_rng_state(torch_state)
+        torch.cuda.set_rng_state_all(gpu_states)
+
+
+def seed_generators(key: bytes, own: Sequence[Any] = ()) -> None:
+    """Give the global generators, and a model's `own`, unrelated states that are as secret as `key`."""
+    _seed_torch(torch.default_generator, key + b"/torch")
+    seed_numpy_and_python(key)
+    on_gpus = torch.cuda.default_generators if _uses_gpu() else ()
+    for number, generator in enumerate((*own, *on_gpus)):
+        _seed_generator(generator, key + b"/%d" % number)
+
+
+def seed_numpy_and_python(key: bytes) -> None:
+    """Give the global generators of NumPy and Python states that are as secret as `key`."""
+    np.random.seed(_expand(key + b"/numpy", 8))
+    random.seed(key + b"/python")
+
+
+def describe_numpy_and_python() -> object:
+    """Return a value that changes whenever the global generator of NumPy or Python draws."""
+    numpy_state: Any = np.random.get_state()
+    return random.getstate(), numpy_state[1].tobytes(), numpy_state[2:]
+
+
+def _seed_generator(generator: Any, key: bytes) -> None:
+    if isinstance(generator, torch.Generator):
+        _seed_torch(generator, key)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(_expand(key, 8)).state
+    elif isinstance(generator, np.random.RandomState):
+        generator.seed(_expand(key, 8))
+    else:
+        generator.seed(key)
+
+
+def _seed_torch(generator: torch.Generator, key: bytes) -> None:
+    if generator.device.type != "cpu":
+        generator.manual_seed(int.from_bytes(_expand(key, 2).tobytes()))
+        return
+    state = _UNUSED_STATE.copy()  # a seed would have only 32 bits
+    state[TWISTER_WORDS] = _expand(key, TWISTER_WORDS.stop - TWISTER_WORDS.start)
+    generator.set_state(torch.from_numpy(state.view(np.uint8)))
+
+
+def _expand(key: bytes, words: int) -> Any:
+    return np.frombuffer(hashlib.shake_128(key).digest(4 * words), np.uint32)
+
+
+def _uses_gpu() -> bool:
+    return bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]

@@ -1,0 +1,80 @@
+"""Keras 3 on its PyTorch backend. Keras is never imported here: a task that uses it has done so."""
+
+import inspect
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+from weakref import WeakSet
+
+from torch.nn import Module
+
+from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.object_graph import walk_objects
+
+SEED_NAME = "seed_generator_state"  # ends the name of the frozen weight from which a layer draws its random numbers
+
+_following: WeakSet[Module] = WeakSet()
+
+
+def has_keras_layers(model: object) -> bool:
+    """Return whether a model is a Keras model, on any backend, or a module that contains a Keras layer."""
+    if "keras" not in sys.modules:
+        return False
+    layers = model.modules() if isinstance(model, Module) else [model]
+    return any(isinstance(each, sys.modules["keras"].Layer) for each in layers)
+
+
+@contextmanager
+def new_keras_session(seed: int) -> Iterator[None]:
+    """Make the layer names and weights of a model depend on `seed` alone: Keras numbers layers through a process."""
+    keras = sys.modules["keras"]
+    policy = keras.config.dtype_policy()
+    keras.backend.clear_session(free_memory=False)
+    keras.config.set_dtype_policy(policy)
+    with keep_generators():
+        keras.utils.set_random_seed(seed % 2**32)
+        yield
+
+
+def enable_random_layers(model: Module) -> None:
+    """Make dropout and other random layers follow torch's training mode and generator, which Keras ignores."""
+    if not has_keras_layers(model) or model in _following:
+        return
+    _following.add(model)
+    for layer in _list_layers(model, "Layer"):
+        names = {each.name for each in layer.variables}
+        if SEED_NAME in names and "moving_mean" not in names:  # batch normalisation must not get the mode
+            takes_mode = "training" in inspect.signature(layer.call).parameters
+            layer.register_forward_pre_hook(partial(_prepare_call, model, takes_mode), with_kwargs=True)
+
+
+def list_keras_notes(model: Module) -> Iterator[str]:
+    """Yield where the built-in trainer differs from Keras's own fit()."""
+    if any(layer.trainable for layer in _list_layers(model, "BatchNormalization")):
+        yield (
+            "Keras's BatchNormalization keeps its initial statistics, which are frozen weights. Unless they are "
+            "pretrained, it does not normalise: use GroupNormalization"
+        )
+    if any(each.regularizer is not None for layer in _list_layers(model, "Layer") for each in layer.trainable_weights):
+        yield "Keras's regularizers are not added to the loss: use train.weight_decay"
+
+
+def _list_layers(model: Module, class_name: str) -> list[Any]:
+    """Return the Keras layers of a class. `modules()` lacks those that Keras keeps in lists."""
+    if not has_keras_layers(model):
+        return []
+    kind = getattr(sys.modules["keras"].layers, class_name)
+    return [each for each in walk_objects(model) if isinstance(each, kind)]
+
+
+def _prepare_call(model: Module, takes_mode: bool, layer: Any, args: Any, kwargs: Any) -> tuple[Any, Any]:
+    if not model.training:
+        return args, kwargs
+    for variable in layer.variables:
+        if variable.name == SEED_NAME:
+            variable.value.random_(2**30)
+    if takes_mode and kwargs.get("training") is None:
+        return args, kwargs | {"training": True}
+    return args, kwargs

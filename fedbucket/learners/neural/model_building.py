@@ -1,0 +1,65 @@
+"""A task's model as a federation trains it: with the global weights, or with its own for a trial."""
+
+from collections.abc import Hashable
+
+from torch import Tensor
+from torch.nn import Module
+
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.neural.batch_norm import convert_batch_norms
+from fedbucket.learners.neural.derived_buffers import list_derived_buffers, refresh_buffers
+from fedbucket.learners.neural.frozen_weights import frozen, refuse_replaced_base
+from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.model_checks import refuse_non_finite_weights
+from fedbucket.learners.neural.per_example.model_state import LoadBase
+from fedbucket.learners.neural.per_example.path_choice import OwnModel
+from fedbucket.learners.neural.per_example.supported_layers import start_training
+from fedbucket.learners.neural.task import Task
+from fedbucket.learners.neural.weights import load_into
+from fedbucket.learners.tasks.code import derive_seed
+
+
+def build_trial_model(task: Task, settings: FederationSettings, device: str) -> tuple[Module, OwnModel]:
+    """Return the task's initial model in training mode, as the federation would train it."""
+    seed, is_private = derive_seed(settings.train.seed, "initial weights"), settings.guarantee is not None
+    module = task.model(seed)
+    if is_private:
+        with task.blamed("model()"):
+            convert_batch_norms(module, settings.train.batch_norm)
+    refresh_buffers(module)
+    start_training(module.to(device), is_private)
+    return module, OwnModel(load_base=bind_base(task, seed))
+
+
+def build_global_model(
+    task: Task, model: bytes, verdicts: dict[Hashable, bool] | None = None, checks_base: bool = True
+) -> tuple[Module, OwnModel | None]:
+    """Return the task's module with the weights of a global model.
+
+    Args:
+        verdicts: those of earlier rounds, if paths will be chosen. What the file replaces is then returned too.
+        checks_base: as for `load_into`.
+    """
+    module, own = task.model(0), None
+    refuse_replaced_base(task, module, model)
+    if verdicts is not None:
+        replaced = {*layout.layout_of(model).tensors, *list_derived_buffers(module)}
+        tensors = {name: each.clone() for name, each in module.state_dict().items() if name in replaced}
+        own = OwnModel(tensors, bind_base(task, 0, model), verdicts)
+    load_into(module, model, checks_base)
+    refuse_non_finite_weights(module)
+    return module, own
+
+
+def bind_base(task: Task, seed: int, model: bytes | None = None) -> LoadBase:
+    """Return a function that builds the frozen weights of a module again, with those of a weight file if it has any."""
+
+    def load_base() -> dict[str, Tensor]:
+        with keep_generators():
+            module = task.model(seed)
+        if model is not None:
+            load_into(module, model)
+        return frozen(module)
+
+    return load_base

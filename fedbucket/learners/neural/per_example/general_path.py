@@ -1,0 +1,141 @@
+"""The general path: clipped gradients by plain autograd, one example at a time.
+
+Every example starts from the same model state, on a copy of its tensors, with random numbers of its own. Its term is
+therefore a function of that example alone. It is no longer than the clip norm, and 0 if anything goes wrong. The
+argument is in docs/specification/privacy-proofs.md.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import cached_property
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from fedbucket.exchange.errors import UnsupportedModel
+from fedbucket.learners.neural.generators import keep_generators, seed_generators
+from fedbucket.learners.neural.object_graph import replace_tensors
+from fedbucket.learners.neural.per_example.layer_hooks import Loss
+from fedbucket.learners.neural.per_example.model_state import LoadBase, ModelState
+from fedbucket.learners.neural.per_example.slots import hold_threads
+from fedbucket.learners.neural.structures import call_model, ungroup_rows
+
+Row = tuple[Any, Any]
+"""The inputs and targets of one example, as `collation.load_row` returns them."""
+Result = TypeVar("Result")
+
+
+def draw_key() -> bytes:
+    """Return 256 bits from torch's generator, which `training.seed_secretly` has made secret."""
+    return bytes(torch.randint(256, (32,)).tolist())
+
+
+def allocate_sums(model: nn.Module) -> tuple[Tensor, dict[str, Tensor]]:
+    """Return a float64 vector of zeros for all trained weights, and its parts by name, in the weights' shapes."""
+    weights = {name: each for name, each in model.named_parameters() if each.requires_grad}
+    sizes = [each.numel() for each in weights.values()]
+    flat = next(iter(weights.values())).new_zeros(sum(sizes), dtype=torch.float64)
+    parts = zip(weights.items(), torch.split(flat, sizes), strict=True)
+    return flat, {name: part.view(weight.shape) for (name, weight), part in parts}
+
+
+class GeneralPath:
+    """Runs single examples through a model, each in isolation. It serves one value of the weights.
+
+    Attributes:
+        error: the last error that an example raised. It is private, and only for the site's own log.
+    """
+
+    def __init__(self, model: nn.Module, loss: Loss, load_base: LoadBase | None = None) -> None:
+        self.model, self.loss, self._load_base = model, loss, load_base
+        self._weights = [each for each in model.parameters() if each.requires_grad]
+        self.error: BaseException | None = None
+
+    @cached_property
+    def _state(self) -> ModelState:
+        hold_threads()
+        self.model.zero_grad()
+        return ModelState(self.model, self._load_base)
+
+    @cached_property
+    def _gradient(self) -> tuple[Tensor, dict[str, Tensor]]:
+        return allocate_sums(self.model)
+
+    @property
+    def has_own_generators(self) -> bool:
+        """Whether the model holds a random number generator."""
+        return bool(self._state.generators)
+
+    @contextmanager
+    def isolate(self, key: bytes | None = None) -> Iterator[None]:
+        """Undo afterwards whatever happens to the model. With a key, all generators are first seeded from it."""
+        state = self._state
+        if key is not None:
+            seed_generators(key, state.generators)
+        try:
+            yield
+        finally:
+            state.restore()
+
+    def restore(self) -> None:
+        """Undo what has happened to the model, before `isolate` ends."""
+        self._state.restore()
+
+    def run(self, function: Callable[[Any, Any], Result], row: Row, key: bytes) -> Result | None:
+        """Return function(inputs, targets) of one example; None if it raises. Call it within `keep_generators`."""
+        with self.isolate(key):
+            try:
+                return function(*replace_tensors(_copy_tensor, (ungroup_rows(row[0]), ungroup_rows(row[1]))))
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - a failed round would reveal the example
+                self.error = error
+                return None
+
+    def add_clipped(self, total: Tensor, rows: Mapping[int, Row], clip_norm: float, key: bytes) -> int:
+        """Add the clipped gradients of rows, by slot, to the flat `total`. Return how many count as 0.
+
+        Args:
+            clip_norm: already reduced by `clipped_sum.rounding`.
+            key: a secret of this sum alone. With its slot, it gives an example's random numbers.
+        """
+        zeros = 0
+        with keep_generators():
+            for slot, row in rows.items():
+                gradient = self.run(self.differentiate, row, key + b"/%d" % slot)
+                norm = measure_norm(gradient)
+                if gradient is not None and math.isfinite(norm):
+                    total.add_(gradient, alpha=clip_norm / max(norm, clip_norm))
+                else:
+                    zeros += 1
+        return zeros
+
+    def differentiate(self, inputs: Any, targets: Any) -> Tensor:
+        """Return the gradient in all trained weights: flat, float64, and valid until the next call."""
+        with torch.enable_grad():
+            loss = self.loss(call_model(self.model, inputs), targets)
+            if not loss.requires_grad:
+                raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")
+            torch.autograd.backward(loss)  # autograd.grad() fails with reentrant checkpointing
+        flat, parts = self._gradient
+        for part, weight in zip(parts.values(), self._weights, strict=True):
+            gradient = weight.grad
+            if gradient is None:
+                part.zero_()
+            elif gradient.is_sparse or gradient.requires_grad:
+                part.copy_(gradient.detach().to_dense())
+            else:
+                part.copy_(gradient)
+        return flat
+
+
+def measure_norm(gradient: Tensor | None) -> float:
+    """Return the L2 norm of a flat gradient; NaN if there is none."""
+    return math.nan if gradient is None else math.sqrt(gradient.dot(gradient).item())
+
+
+def _copy_tensor(tensor: Tensor) -> Tensor:
+    """Return a copy in new, aligned memory: where a row lies in a data set depends on the rows before it."""
+    if tensor.layout != torch.strided:
+        return tensor.clone()
+    return tensor.clone(memory_format=torch.contiguous_format)

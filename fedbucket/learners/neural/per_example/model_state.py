@@ -1,0 +1,192 @@
+"""Undoes what an example leaves in a model: in attributes, containers, hooks, weights and buffers.
+
+Globals, class attributes, closures and the state of compiled code are out of reach.
+"""
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Mapping
+from itertools import chain
+from operator import is_
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedbucket.learners.neural.generators import GENERATORS
+from fedbucket.learners.neural.object_graph import MISSING, PLAIN_TYPES, list_slots, walk_objects
+from fedbucket.learners.neural.torch_internals import count_writes, find_tensor_hooks
+
+LoadBase = Callable[[], Mapping[str, Tensor]]
+"""Returns a new copy of a model's frozen weights, by name."""
+
+_CONTAINERS = (OrderedDict, dict, list, set, deque, bytearray)
+_LARGEST_COPIED = 2**14  # elements of a frozen weight; a larger one is only watched
+_SAMPLED = 61  # values of a watched weight that are compared
+
+
+class ModelState:
+    """The state of a model at one moment.
+
+    Args:
+        load_base: called only if a large frozen weight was overwritten. Without it, one copy of them is kept.
+
+    Attributes:
+        generators: the random number generators that the model holds. The caller seeds them.
+    """
+
+    def __init__(self, model: nn.Module, load_base: LoadBase | None = None) -> None:
+        roots = [model, *model.parameters(), *model.buffers()]  # TorchScript keeps its tensors outside Python
+        objects = [each for each in walk_objects(roots) if type(each) not in PLAIN_TYPES]
+        large = {name: each for name, each in model.named_parameters() if _is_large_and_frozen(each)}
+        watched = set(map(id, large.values()))
+        tensors = [each for each in objects if isinstance(each, Tensor) and not each.is_meta]
+        self.generators = [each for each in objects if isinstance(each, GENERATORS)]
+        self._containers = _Containers([each for each in objects if isinstance(each, _CONTAINERS)])
+        self._tensors = [_TensorState(each, is_copied=id(each) not in watched) for each in tensors]
+        self._base = _WatchedBase(large, load_base)
+        self._arrays = [(each, each.copy()) for each in objects if _is_writable_array(each)]
+        slots = [(each, name) for each in objects for name in list_slots(each.__class__)]
+        slots += [(layer, "__class__") for layer in model.modules()]  # a parametrisation replaces it
+        self._slots = [(owner, name, getattr(owner, name, MISSING)) for owner, name in slots]
+
+    def restore(self) -> None:
+        """Put the model back into this state, without gradients."""
+        self._containers.restore()
+        for owner, name, value in self._slots:
+            if getattr(owner, name, MISSING) is not value:
+                _set_slot(owner, name, value)
+        for array, values in self._arrays:
+            np.copyto(array, values)
+        for tensor in self._tensors:
+            tensor.restore()
+        self._base.restore()
+
+
+class _Containers:
+    """Dicts, lists and sets. A model has thousands that rarely change, so all are first compared at once."""
+
+    def __init__(self, containers: list[Any]) -> None:
+        self._empty = [each for each in containers if not each]
+        self._filled = [(each, [list(view) for view in _list_views(each)]) for each in containers if each]
+        self._views = [view for each, _ in self._filled for view in _list_views(each)]
+        self._lengths = list(map(len, self._views))
+        self._items = list(chain.from_iterable(self._views))
+
+    def restore(self) -> None:
+        for container in filter(None, self._empty):
+            _find_base_class(container).clear(container)
+        has_same_lengths = list(map(len, self._views)) == self._lengths
+        if has_same_lengths and all(map(is_, chain.from_iterable(self._views), self._items)):
+            return
+        for container, contents in self._filled:
+            if not all(map(_has_items, _list_views(container), contents)):
+                _refill(container, contents)
+
+
+class _TensorState:
+    """Where a tensor's memory is, its place in autograd and, if `is_copied`, its values."""
+
+    def __init__(self, tensor: Tensor, is_copied: bool) -> None:
+        self._tensor, self._memory = tensor, tensor.data
+        self._is_leaf, self._requires_grad = tensor.is_leaf, tensor.requires_grad
+        self._hooks = {key for hooks in find_tensor_hooks(tensor) for key in hooks}
+        self._writable = _without_repeats(self._memory)
+        self._values = self._writable.clone() if is_copied and not tensor.is_inference() else None
+
+    def restore(self) -> None:
+        tensor = self._tensor
+        if self._values is not None:
+            self._writable.copy_(self._values)  # always: a write through .data leaves no trace
+        tensor.data = self._memory
+        if self._is_leaf:
+            if not tensor.is_leaf:
+                tensor.detach_()  # of a view it raises, which fails the round: the next example would see the graph
+            if tensor.requires_grad != self._requires_grad:
+                tensor.requires_grad_(self._requires_grad)
+            tensor.grad = None
+        for hooks in find_tensor_hooks(tensor):
+            for key in hooks.keys() - self._hooks:
+                del hooks[key]
+
+
+class _WatchedBase:
+    """Large frozen weights, which are copied back only after a write.
+
+    torch counts every write but those through `.data` or NumPy. A sample of the values shows most of these, and
+    `frozen_weights.watch_frozen` fails the round for the rest.
+    """
+
+    def __init__(self, weights: Mapping[str, Tensor], load: LoadBase | None) -> None:
+        self._weights, self._load = weights, load
+        self._originals = {} if load else {name: each.detach().clone() for name, each in weights.items()}
+        self._places = {name: _spread_places(each) for name, each in weights.items()}
+        self._marks = {name: self._read_mark(name) for name in weights}
+
+    def restore(self) -> None:
+        changed = [name for name, mark in self._marks.items() if self._read_mark(name) != mark]
+        if self._load is not None and not self._originals.keys() >= set(changed):
+            base = self._load()
+            self._originals |= {name: base[name] for name in changed}
+        for name in changed:
+            self._weights[name].data.copy_(self._originals[name])
+            self._marks[name] = self._read_mark(name)
+
+    def _read_mark(self, name: str) -> object:
+        weight = self._weights[name]
+        return count_writes(weight), weight.take(self._places[name]).tolist()
+
+
+def _spread_places(tensor: Tensor) -> Tensor:
+    return torch.arange(_SAMPLED, device=tensor.device) * (tensor.numel() - 1) // (_SAMPLED - 1)
+
+
+def _is_large_and_frozen(weight: Tensor) -> bool:
+    return not weight.requires_grad and weight.numel() > _LARGEST_COPIED
+
+
+def _is_writable_array(value: Any) -> bool:
+    return isinstance(value, np.ndarray) and value.flags.writeable
+
+
+def _without_repeats(tensor: Tensor) -> Tensor:
+    """Return a view that can be written to: an expanded tensor has one memory location for many elements."""
+    if tensor.layout != torch.strided or all(tensor.stride()):
+        return tensor
+    return tensor[tuple(slice(None) if stride else slice(1) for stride in tensor.stride())]
+
+
+def _set_slot(owner: Any, name: str, value: Any) -> None:
+    if value is MISSING:
+        object.__delattr__(owner, name)
+    else:
+        object.__setattr__(owner, name, value)
+
+
+def _find_base_class(container: Any) -> Any:
+    """Return the built-in class, whose methods also work on a subclass that forbids or tracks changes."""
+    return next(kind for kind in _CONTAINERS if isinstance(container, kind))
+
+
+def _list_views(container: Any) -> list[Any]:
+    if isinstance(container, OrderedDict):
+        return [OrderedDict.keys(container), OrderedDict.values(container)]
+    if isinstance(container, dict):
+        return [dict.keys(container), dict.values(container)]
+    return [container]
+
+
+def _has_items(view: Any, items: list[Any]) -> bool:
+    return len(view) == len(items) and all(map(is_, view, items))
+
+
+def _refill(container: Any, contents: list[list[Any]]) -> None:
+    kind = _find_base_class(container)
+    kind.clear(container)
+    if isinstance(container, dict):
+        for key, value in zip(*contents, strict=True):
+            kind.__setitem__(container, key, value)
+    elif kind is set:
+        kind.update(container, contents[0])
+    else:
+        kind.extend(container, contents[0])

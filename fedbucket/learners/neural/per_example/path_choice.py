@@ -1,0 +1,177 @@
+"""Chooses between the vectorised and the general path, for each shape of example.
+
+The paths round differently, so one row must never decide another's path. Every trial therefore runs on synthetic values
+of the example's own shape, at the task's own weights and with fixed random numbers, and leaves no trace in the model.
+"""
+
+import warnings
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedbucket.learners.neural.generators import describe_numpy_and_python, keep_generators
+from fedbucket.learners.neural.keras_models import has_keras_layers
+from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients
+from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, allocate_sums, measure_norm
+from fedbucket.learners.neural.per_example.model_state import LoadBase
+from fedbucket.learners.neural.per_example.slots import HOLE, seated
+from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
+from fedbucket.learners.neural.structures import describe_layout, list_leaves, list_tensors, map_tensors, ungroup_rows
+
+_KEY = b"trial"
+_SHORT = 16  # an axis up to this length has few possible lengths
+_TOLERANCE = 0.05  # relative difference of the two paths' gradients; half precision needs about a fifth of it
+_REORDERING = 1e-5  # relative change of a gradient that another order of summation explains
+_NEGLIGIBLE = 1e-3  # of a gradient's norm: a weight's smaller part may be rounding alone
+
+
+@dataclass(frozen=True)
+class OwnModel:
+    """What is known of the model as the task builds it, before a parent's weights are loaded.
+
+    Attributes:
+        tensors: the values that trials run at, by name in `state_dict()`. Other tensors keep their present values.
+        load_base: as for `ModelState`.
+        verdicts: the results of trials, which hold for all rounds of a study.
+    """
+
+    tensors: Mapping[str, Tensor] = field(default_factory=dict)
+    load_base: LoadBase | None = None
+    verdicts: dict[Hashable, bool] = field(default_factory=dict)
+
+
+def copy_trained(model: nn.Module) -> OwnModel:
+    """Return a model's present weights as its own, for a caller that has no task."""
+    return OwnModel({name: each.detach().clone() for name, each in model.named_parameters() if each.requires_grad})
+
+
+def is_round_length(length: int) -> bool:
+    """Return whether data are commonly cut or padded to a length: 2ᵏ, 3·2ᵏ or a multiple of 50."""
+    odd_factor = length // (length & -length)
+    return odd_factor in (1, 3) or length % 50 == 0
+
+
+def is_padded_length(length: int) -> bool:
+    """Return whether a collate() may have padded to a length."""
+    return length % 8 == 0 or is_round_length(length)
+
+
+class PathChooser:
+    """Decides which examples are vectorised.
+
+    Args:
+        is_common: whether many examples are expected to share an axis of some length. A shape of its own would take a
+            whole vectorised pass, which is ten times slower than the general path. None expects it of every length.
+    """
+
+    def __init__(self, general: GeneralPath, own: OwnModel, is_common: Callable[[int], bool] | None = None) -> None:
+        self._general, self._own, self._is_common = general, own, is_common
+
+    def is_vectorised(self, row: Row) -> bool:
+        """Return whether an example's gradient takes the vectorised path. Only the row's layout is used."""
+        if not _is_dense(row):
+            return False
+        key = (self._is_common, describe_layout(row))
+        if key not in self._own.verdicts:
+            varies = self._is_unpadded_bag(row) or self._has_rare_length(row)
+            self._own.verdicts[key] = not varies and self.passes("vmap", self._paths_agree, row)
+        return self._own.verdicts[key]
+
+    def passes(self, name: str, trial: Callable[[Row], bool], like: Row) -> bool:
+        """Return whether a named trial succeeds on a synthetic row with the layout of `like`."""
+        if not _is_dense(like):
+            return False
+        key = (name, describe_layout(like))
+        if key not in self._own.verdicts:
+            try:
+                with self._at_own_weights():
+                    self._own.verdicts[key] = trial(make_synthetic_row(like))
+            except (Exception, SystemExit):  # noqa: BLE001 - whatever the task, or torch under vmap, raises
+                self._own.verdicts[key] = False
+        return self._own.verdicts[key]
+
+    def find_constant_error(self, like: Row) -> BaseException | None:
+        """Return the task's error if it fails on every synthetic row with the layout of `like`."""
+        for row in vary_synthetic_rows(like):
+            with self._at_own_weights():
+                if self._has_gradient(row):
+                    return None
+        return self._general.error
+
+    @contextmanager
+    def _at_own_weights(self) -> Iterator[None]:
+        with keep_generators(), self._general.isolate(_KEY), warnings.catch_warnings(action="ignore"):
+            for name, tensor in self._general.model.state_dict(keep_vars=True).items():
+                if name in self._own.tensors:
+                    tensor.data = self._own.tensors[name].to(tensor.device, copy=True)
+            yield
+
+    def _has_gradient(self, row: Row) -> bool:
+        return self._general.run(self._general.differentiate, row, _KEY) is not None
+
+    def _is_unpadded_bag(self, row: Row) -> bool:
+        """Return whether the input is a set of any number of vectors, without a mask. Any size is then a rare one."""
+        bag = row[0]
+        if self._is_common is None or not isinstance(bag, Tensor) or not bag.is_floating_point():
+            return False
+        if bag.ndim != 3 or bag.shape[1] <= _SHORT:
+            return False
+        return self.passes("order", self._ignores_order, (bag[:, :_SHORT], row[1]))
+
+    def _ignores_order(self, row: Row) -> bool:
+        self._general.model.eval()
+        forwards = self._general.differentiate(row[0].clone(), ungroup_rows(row[1])).clone()
+        self._general.model.zero_grad()
+        backwards = self._general.differentiate(row[0].flip(1), ungroup_rows(row[1]))
+        return measure_norm(forwards - backwards) < _REORDERING * measure_norm(forwards)
+
+    def _has_rare_length(self, row: Row) -> bool:
+        """Return whether an input has an axis of an uncommon length, which the model does not prescribe."""
+        if self._is_common is None:
+            return False
+        shapes = [tuple(tensor.shape) for tensor in list_tensors(row[0])]
+        # Two axes of one length are usually those of an image that was resized.
+        lengths = [each for shape in shapes for each in shape if each > _SHORT and shape.count(each) == 1]
+        rare = (each for each in lengths if not self._is_common(each))
+        resized = (map_tensors(partial(_round_up_axes, length), row) for length in rare)
+        return any(self.passes("autograd", self._has_gradient, each) for each in resized)
+
+    def _paths_agree(self, row: Row) -> bool:
+        """Return whether the vectorised path runs, draws only from torch, and gives the gradient of plain autograd."""
+        general = self._general
+        if general.has_own_generators or has_keras_layers(general.model):
+            return False
+        vectorised = ClippedGradients(general.model, general.loss, 1.0, in_float64=True)
+        others_before, torch_before = describe_numpy_and_python(), torch.get_rng_state()
+        vectorised.measure_norms(*seated(row, np.array([0, HOLE])))
+        if describe_numpy_and_python() != others_before:  # the examples of a pass would share these draws
+            return False
+        is_random = not torch.equal(torch.get_rng_state(), torch_before) or not list_tensors(row)[0].is_cpu
+        torch.set_rng_state(torch_before)
+        actual, parts = allocate_sums(general.model)
+        vectorised.add_to(parts, *row, np.array([0]))
+        general.restore()
+        with self._at_own_weights():
+            expected = general.run(general.differentiate, row, _KEY)
+        norm = measure_norm(expected)
+        if expected is None or not 0 < norm < np.inf:
+            return True  # there is nothing to compare with
+        if not is_random:
+            return measure_norm(actual.mul_(max(norm, 1.0)).sub_(expected)) <= _TOLERANCE * norm
+        # The paths may draw differently, so only a weight that gets no gradient at all shows a fault.
+        pairs = zip(parts.values(), torch.split(expected, [each.numel() for each in parts.values()]), strict=True)
+        return all(part.any() or measure_norm(plain) < _NEGLIGIBLE * norm for part, plain in pairs)
+
+
+def _is_dense(row: Row) -> bool:
+    return all(isinstance(leaf, Tensor) and leaf.layout == torch.strided for leaf in list_leaves(row))
+
+
+def _round_up_axes(length: int, tensor: Tensor) -> Tensor:
+    """Return a tensor whose axes of one length have the next power of two, so that many lengths share one trial."""
+    return tensor.new_empty([2 ** length.bit_length() if each == length else each for each in tensor.shape])

@@ -1,0 +1,32 @@
+"""Rows with the shapes of a real one, and none of its tensors' values."""
+
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor
+
+from fedbucket.learners.neural.object_graph import replace_tensors
+from fedbucket.learners.neural.per_example.general_path import Row
+
+# The range of floats, and the value of integers. Lengths and masks need a 1, and indices into one element a 0.
+_VALUES = ((0, 0, 0), (0, 0, 1), (-1, 0, 0), (-1, 0, 1), (0.1, 0.9, 0), (0.1, 0.9, 1), (-100, 1000, 1))
+
+
+def make_synthetic_row(like: Row, low: float = 0.1, high: float = 0.9, integer: int = 1) -> Row:
+    """Return a row whose floats lie between `low` and `high`, and whose other tensors are filled with `integer`."""
+    generator = torch.Generator().manual_seed(0)
+
+    def fill(tensor: Tensor) -> Tensor:
+        if tensor.layout != torch.strided:
+            return torch.zeros_like(tensor)
+        if not tensor.is_floating_point():
+            return tensor.new_full(tensor.shape, integer)
+        return (low + (high - low) * torch.rand(tensor.shape, generator=generator)).to(tensor)
+
+    row: Row = replace_tensors(fill, like)
+    return row
+
+
+def vary_synthetic_rows(like: Row) -> Iterator[Row]:
+    """Yield rows of zeros, and of negative, ordinary and large values. A task need not accept all of them."""
+    return (make_synthetic_row(like, *values) for values in _VALUES)

@@ -1,0 +1,58 @@
+"""Lets processes that a task spawns, such as the workers of a DataLoader, import the task's modules.
+
+A spawned process inherits only `sys.path`. While the task trains, that includes a private folder with one module, which
+has the task's name and carries the bytes that were checked. The task's own files are not read again.
+"""
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import ModuleType
+from typing import NamedTuple
+
+from fedbucket.exchange.settings import Table
+from fedbucket.learners.tasks.code import TaskSource
+
+
+class ImportedTask(NamedTuple):
+    """A task's code and the modules that it has created, by name; all lie under the top-level name `package`."""
+
+    source: TaskSource
+    table: Table | None
+    package: str
+    modules: dict[str, ModuleType]
+
+
+def record_import(source: TaskSource, table: Table | None, main: ModuleType) -> ImportedTask:
+    """Return what a child process needs of a task whose main module has just run."""
+    package = main.__name__.partition(".")[0]
+    modules = {name: each for name, each in sys.modules.copy().items() if name.partition(".")[0] == package}
+    return ImportedTask(source, table, package, modules)
+
+
+@contextmanager
+def share_with_children(task: ImportedTask | None) -> Iterator[None]:
+    """Let processes that start meanwhile import a task. None stands for functions, which Python finds itself."""
+    if task is None:
+        yield
+        return
+    sys.modules.update(task.modules)  # a later load has the same names, and a class is sent to a child by its name
+    source, table = task.source, task.table.to_bytes() if task.table else None
+    arguments = (str(source.path.absolute()), source.code, dict(source.others), source.is_approved, table)
+    with TemporaryDirectory(prefix="fedbucket-") as folder:
+        code = f"from {__name__} import import_task\nimport_task(*{arguments!a})\n"
+        (Path(folder) / f"{task.package}.py").write_text(code, encoding="ascii")
+        sys.path.append(folder)
+        try:
+            yield
+        finally:
+            sys.path[:] = [entry for entry in sys.path if entry != folder]
+            sys.path_importer_cache.pop(folder, None)
+
+
+def import_task(path: str, code: bytes, others: dict[str, bytes], is_approved: bool, table: bytes | None) -> None:
+    """Run a task in a child process. Its modules replace the one that calls this in `sys.modules`."""
+    source = TaskSource(Path(path), code, others, is_approved)
+    source.run(source.create_module(None if table is None else Table.from_bytes(table, path)))

@@ -1,0 +1,48 @@
+"""What a weight file records of batch normalisation. The parent reads it too, so this needs no torch."""
+
+from collections.abc import Collection, Mapping
+
+import numpy as np
+
+from fedbucket.exchange.errors import NotFound
+from fedbucket.exchange.public import open_model
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.stores import Store
+from fedbucket.exchange.weights.file import Piece, read_all
+from fedbucket.wording import count
+
+GROUPS = "converted_to_group_norm"
+"""The integer tensor that replaces a converted layer's statistics, and holds its number of groups.
+
+Unlike metadata, a tensor makes `load_state_dict` of the unconverted model fail, and every parent passes it on.
+"""
+
+_VARIANCE = "running_var"
+
+
+def count_treatments(tensors: Collection[str], keeps_statistics: bool) -> dict[str, int]:
+    """Return how many layers use "group" normalisation and "stored" statistics, by the names in a weight file."""
+    endings = [name.rpartition(".")[2] for name in tensors]
+    counts = {"group": endings.count(GROUPS), "stored": endings.count(_VARIANCE) if keeps_statistics else 0}
+    return {treatment: layers for treatment, layers in counts.items() if layers}
+
+
+def read_treatments(store: Store, settings: FederationSettings, round_: int) -> dict[str, int]:
+    """Return the treatments of a global model; none if a bucket has let the models expire."""
+    try:
+        last = open_model(store, settings.name, round_)
+        variances = [Piece(each.name, 0, each.count) for each in last.layout.floating if each.name.endswith(_VARIANCE)]
+        keeps_statistics = settings.guarantee is not None and bool(variances)
+        if keeps_statistics:  # in a NumPy task, tensors of this name are trained like any other
+            first = open_model(store, settings.name, 0)
+            keeps_statistics = np.allclose(read_all(first, variances[:1]), read_all(last, variances[:1]))
+    except NotFound:
+        return {}
+    return count_treatments(last.layout.tensors, keeps_statistics)
+
+
+def describe_treatments(counts: Mapping[str, int]) -> str:
+    """Return a sentence on the result of `count_treatments`, which is not empty."""
+    words = {"group": "was replaced by GroupNorm", "stored": "kept the initial model's statistics"}
+    parts = [f"{words[name]} in {count(counts[name], 'layer')}" for name in words if name in counts]
+    return f"Batch normalisation {' and '.join(parts)}."

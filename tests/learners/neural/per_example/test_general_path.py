@@ -1,0 +1,247 @@
+"""One example moves a sum by its own clipped gradient alone, whatever the model tries to remember."""
+
+import random
+import sys
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.exchange.errors import TrainingPaused, UnsupportedModel
+from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.per_example.general_path import GeneralPath
+from fedbucket.learners.neural.per_example.lazy_rows import LazyClippedGradients, LazyRows
+from fedbucket.learners.neural.per_example.model_state import ModelState
+from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained, is_round_length
+from fedbucket.learners.neural.per_example.slots import HOLE
+from tests.learners.neural.tasks import assignment, make_task, study, trainer
+
+
+@dataclass(slots=True)
+class Slotted:
+    sign: int = 1
+
+
+class Stateful(nn.Module):
+    """Misbehaves at a positive input. Every place that could remember that enters its gradient."""
+
+    def __init__(self, misbehave):
+        super().__init__()
+        self.misbehave, self.attribute, self.seen, self.nested = misbehave, 1, [], {"inner": (Slotted(),)}
+        self.weight = nn.Parameter(torch.ones(1))
+        self.frozen, self.base = (nn.Parameter(torch.ones(size), requires_grad=False) for size in (1, 20_000))
+        self.buffer, self.expanded, self.array = nn.Buffer(torch.ones(1)), torch.ones(1).expand(3), np.ones(1)
+        self.generator, self.numpy_generator = torch.Generator(), np.random.default_rng(0)
+
+    def draw(self):
+        own = torch.rand(1, generator=self.generator).item(), self.numpy_generator.random()
+        return [torch.rand(1).item(), np.random.rand(), random.random(), *own]
+
+    def forward(self, x):
+        if x > 0:
+            self.misbehave(self)
+        tensors = self.buffer * self.frozen * self.base[7] * self.expanded[1]
+        others = self.attribute * (-1) ** len(self.seen) * self.nested["inner"][0].sign * float(self.array[0])
+        return (sum(self.draw()) / 5 * tensors * others * getattr(self, "new", 1) * self.weight**2).sum()
+
+
+REMEMBERS = {
+    "buffer": lambda model: model.buffer.neg_(),
+    "buffer in the graph": lambda model: model.buffer.mul_(-model.weight),
+    "attribute": lambda model: setattr(model, "attribute", -1),
+    "new attribute": lambda model: setattr(model, "new", -1),
+    "list": lambda model: model.seen.append(1),
+    "slot": lambda model: setattr(model.nested["inner"][0], "sign", -1),
+    "array": lambda model: model.array.fill(-1),
+    "expanded tensor": lambda model: model.expanded[0].neg_(),
+    "weight.data": lambda model: model.weight.data.neg_(),
+    "requires_grad": lambda model: model.weight.requires_grad_(False),
+    "frozen": lambda model: setattr(model.frozen, "data", -model.frozen),
+    "one value of the base": lambda model: model.base[7].neg_(),
+    "base.data": lambda model: model.base.data.neg_(),
+    "hook": lambda model: model.register_forward_hook(lambda layer, inputs, output: -output),
+    "tensor hook": lambda model: model.weight.register_hook(torch.neg),
+}
+MISBEHAVES = REMEMBERS | {
+    "seeds torch": lambda _: torch.default_generator.manual_seed(1),
+    "seeds NumPy": lambda _: np.random.seed(5),
+    "seeds Python": lambda _: random.seed(5),
+    "draws more": Stateful.draw,
+    "raises": lambda _: 1 / 0,
+    "exits": lambda _: sys.exit(),
+    "NaN": lambda model: setattr(model, "attribute", np.nan),
+}
+ROWS = [(torch.tensor([1.0 - at]), torch.zeros(1)) for at in range(40)]
+
+
+def own_output(output, _):
+    return output
+
+
+def add_up(model, slots, rows=ROWS, saves=NO_CHECKPOINTS, own=None, seed=0):
+    torch.manual_seed(seed)
+    gradients = LazyClippedGradients(model, own_output, 1.0, own)
+    return gradients(LazyRows(len(rows), rows.__getitem__, 16), slots, saves).tensors["weight"]
+
+
+def sum_neighbours(make, rows=ROWS):
+    """Return the sums with and without row 0, and of that row alone."""
+    slots = np.arange(len(rows))
+    return [add_up(make(), np.where(kept, slots, HOLE), rows) for kept in (True, slots != 0, slots == 0)]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("case", MISBEHAVES)
+def test_an_example_changes_the_sum_by_its_own_term_alone(case):
+    whole, without, alone = sum_neighbours(lambda: Stateful(MISBEHAVES[case]))
+    assert without > 25
+    assert alone.abs() <= 1
+    assert (whole - without - alone).abs() < 1e-12
+
+
+def test_without_restoring_one_example_moves_the_sum_by_many_clip_norms(monkeypatch):
+    monkeypatch.setattr(ModelState, "restore", lambda _: None)
+    whole, without, _ = sum_neighbours(lambda: Stateful(REMEMBERS["attribute"]))
+    assert (whole - without).abs() > 50
+
+
+@pytest.mark.parametrize("scale", [1e-42, 1e10, 1e30, 3e38])
+def test_the_bound_holds_for_any_weights_that_a_parent_chooses(scale):
+    def make():
+        model = Stateful(REMEMBERS["weight.data"])
+        model.weight.data.fill_(scale)
+        return model
+
+    whole, without, _ = sum_neighbours(make)
+    assert (whole - without).abs() <= 1
+
+
+def test_every_example_of_every_sum_has_new_numbers_from_every_generator():
+    draws = []
+    model = Stateful(lambda model: draws.extend(model.draw()))
+    for seed in (1, 2):
+        add_up(model, np.arange(4), ROWS[:1] * 4, seed=seed)
+    assert len(set(draws)) == 2 * 4 * 5
+
+
+@pytest.mark.parametrize(("case", "expected"), [("attribute", 0), ("base.data", 1)])
+def test_a_frozen_base_is_loaded_again_only_after_a_write(case, expected):
+    model, loads = Stateful(REMEMBERS[case]), []
+    own = OwnModel(load_base=lambda: loads.append(1) or {"base": torch.ones(20_000)})
+    add_up(model, np.arange(4), ROWS[:1] * 4, own=own)
+    assert len(loads) == expected
+    assert (model.base == 1).all()
+
+
+class PausesOnce:
+    saved = None
+
+    def latest(self):
+        return self.saved
+
+    def step_done(self, now):
+        if self.saved is None:
+            self.saved = now()
+            raise TrainingPaused("time is up")
+
+
+def test_a_sum_resumes_to_the_same_bytes():
+    model, saves = Stateful(MISBEHAVES["raises"]), PausesOnce()
+    with pytest.raises(TrainingPaused):
+        add_up(model, np.arange(40), saves=saves)
+    assert saves.saved.place["slots"] == 16
+    assert add_up(model, np.arange(40)[::-1], saves=saves, seed=9) == add_up(model, np.arange(40))
+
+
+class Widths(nn.Module):
+    """Changes sign after a row of another width. It is not vectorised for width 2, nor at a negative weight."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight, self.widths = nn.Parameter(torch.ones(1)), set()
+
+    def forward(self, x):
+        self.widths.add(x.shape[1])
+        if x.shape[1] == 2 or self.weight < 0:
+            x = x.sum().item()
+        return ((-1) ** len(self.widths) * x * self.weight).sum()
+
+
+@pytest.mark.parametrize("width", [2, 3])
+def test_nothing_passes_from_one_path_to_the_other(width):
+    rows = [(torch.ones(1, size), torch.zeros(1)) for size in (width, *[1, 2] * 20)]
+    whole, without, _ = sum_neighbours(Widths, rows)
+    assert (whole.item(), without.item()) == pytest.approx((-41, -40))
+
+
+@pytest.mark.parametrize("weight", [1.0, -1.0])
+@pytest.mark.parametrize("value", [0.0, np.nan])
+@pytest.mark.parametrize("widths", [(1, 2, 37, 64), (64, 37, 2, 1)])
+def test_the_path_depends_on_the_shape_and_not_on_values_other_rows_or_the_parent(widths, value, weight):
+    model = Widths()
+    own = copy_trained(model)
+    model.weight.data.fill_(weight)
+    chooser = PathChooser(GeneralPath(model, own_output), own, is_round_length)
+    paths = {width: chooser.is_vectorised((torch.full((1, width), value), torch.zeros(1))) for width in widths}
+    assert paths == {1: True, 2: False, 37: False, 64: True}
+    assert (model.weight.item(), model.widths) == (weight, set())
+
+
+class Aliased(nn.Linear):
+    """Reads its weight through a list, where the vectorised path does not see it."""
+
+    def __init__(self):
+        super().__init__(37, 2)
+        self.hidden = [self.weight]
+
+    def forward(self, x):
+        return x @ self.hidden[0].T + self.bias
+
+
+class DrawsFromNumpy(nn.Linear):
+    def forward(self, x):
+        return super().forward(x) + np.random.rand()
+
+
+@pytest.mark.parametrize(
+    ("model", "expected"),
+    [
+        (nn.Linear(37, 2), True),
+        (nn.Sequential(nn.Dropout(), nn.Linear(37, 2)), True),
+        (Aliased(), False),
+        (nn.Sequential(nn.Dropout(), Aliased()), False),
+        (DrawsFromNumpy(37, 2), False),
+    ],
+)
+def test_a_prescribed_length_is_vectorised_unless_that_would_be_wrong(model, expected):
+    chooser = PathChooser(GeneralPath(model, functional.cross_entropy), OwnModel(), is_round_length)
+    assert chooser.is_vectorised((torch.zeros(1, 37), torch.zeros(1).long())) == expected
+
+
+@pytest.mark.parametrize(("pool", "expected"), [(lambda x: x.mean(1), False), (lambda x: x[:, -1], True)])
+def test_a_series_of_a_round_length_is_vectorised_and_a_bag_is_not(pool, expected):
+    general = GeneralPath(nn.Linear(3, 2), lambda output, target: functional.cross_entropy(pool(output), target))
+    row = torch.zeros(1, 64, 3), torch.zeros(1).long()
+    assert PathChooser(general, OwnModel(), is_round_length).is_vectorised(row) == expected
+    assert PathChooser(general, OwnModel()).is_vectorised(row)
+
+
+@pytest.mark.parametrize("deployed", [False, True])
+@pytest.mark.parametrize("remember", [lambda old, x: -1 if x > 0 else old, lambda _, x: x.item()], ids=["once", "last"])
+def test_state_that_cannot_be_restored_is_refused_at_every_attempt(remember, deployed):
+    outside = [1]
+
+    class Leaky(nn.Linear):
+        def forward(self, x):
+            factor, outside[0] = outside[0], remember(outside[0], x.sum())
+            return factor * super().forward(x)
+
+    task, settings = make_task(model=lambda: Leaky(1, 2), data=lambda *_: [(torch.ones(1), 0)] * 96), study("example")
+    training, first = trainer(task, settings, deployed), assignment(settings, initial_model(task, settings), 0, True)
+    for _ in range(2):
+        with pytest.raises(UnsupportedModel, match="depends on the example before it"):
+            training(first) if deployed else training.look(settings)

@@ -1,0 +1,57 @@
+"""Gradient accumulation and bfloat16 in the built-in trainer."""
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.learners.neural.accumulation import limit_micro_batch
+from tests.learners.neural.tasks import make_task, separable, study, train_rounds
+
+X, Y = separable()
+
+
+def train(labels=Y, **settings):
+    """Return the trained module, and the outputs of its training passes."""
+    outputs = []
+
+    def model():
+        layer = nn.Linear(4, 2)
+        layer.register_forward_hook(lambda layer, _, output: outputs.append(output) if layer.training else None)
+        return layer
+
+    task = make_task(model=model, data=lambda *_: TensorDataset(X, labels))
+    return train_rounds(task, study("none", **settings)), outputs
+
+
+@pytest.mark.parametrize("labels", [Y, Y.masked_fill(X[:, 1] > -0.5, -100)], ids=["all count", "most are ignored"])
+@pytest.mark.parametrize(
+    "settings", [{}, {"batch_size": 40, "local_epochs": 2, "proximal_mu": 0.5, "gradient_clip": 0.3}]
+)
+def test_accumulation_takes_the_steps_of_whole_batches(settings, labels):
+    accumulated, outputs = train(labels, micro_batch=7, **settings)
+    assert max(map(len, outputs)) == 7
+    torch.testing.assert_close(accumulated.weight, train(labels, **settings)[0].weight)
+
+
+@pytest.mark.parametrize("settings", [{}, {"micro_batch": 32}])
+def test_bfloat16_computes_in_half_the_bits_and_keeps_the_weights_whole(settings):
+    module, outputs = train(precision="bfloat16", **settings)
+    assert {each.dtype for each in outputs} == {torch.bfloat16}
+    torch.testing.assert_close(module.weight, train()[0].weight, atol=0.02, rtol=0)
+
+
+def test_a_client_s_own_limit_applies_only_to_a_study_that_accumulates():
+    assert limit_micro_batch(study("none").train, 8).micro_batch is None
+    assert limit_micro_batch(study("none", micro_batch=32).train, 8).micro_batch == 8
+
+
+def test_the_defaults_stay_out_of_the_settings_digest():
+    assert not {"micro_batch", "precision", "batch_norm"} & study("none").train.model_dump().keys()
+
+
+@pytest.mark.parametrize(("name", "value"), [("micro_batch", 8), ("precision", "bfloat16")])
+def test_a_setting_that_per_example_training_would_ignore_is_refused(name, value):
+    with pytest.raises((SettingsError, ValueError), match=f"train.{name}"):
+        study("dp-sgd", **{name: value})

@@ -1,0 +1,237 @@
+"""One small model for each cause that keeps a model off the vectorised path."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import TensorDataset, default_collate
+
+from fedbucket.exchange.errors import TaskError
+from fedbucket.learners.neural.correct_count import count_correct
+from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.per_example.supported_layers import start_training
+from fedbucket.learners.neural.private_training import digest_rows, private_rows
+from fedbucket.learners.neural.round_time import RoundTimer
+from fedbucket.learners.neural.scoring import score, score_constant
+from fedbucket.learners.neural.weights import load_into
+from tests.learners.neural.tasks import assignment, final_metrics, make_task, separable, study, trainer
+from tests.support.settings import client_settings
+
+X, Y = separable()
+TABLE = TensorDataset(X, Y)
+
+
+class Net(nn.Module):
+    def __init__(self, forward, layer):
+        super().__init__()
+        self.function, self.layer = forward, layer
+
+    def forward(self, x):
+        return self.function(self.layer, x)
+
+
+@dataclass
+class Graphs:
+    nodes: torch.Tensor
+    membership: torch.Tensor
+    name: str = "molecule"
+
+
+def join_graphs(examples):
+    bags = [nodes for nodes, _ in examples]
+    membership = torch.block_diag(*(torch.full((1, len(bag)), 1 / len(bag)) for bag in bags)).to_sparse()
+    return Graphs(torch.cat(bags), membership), torch.stack([label for _, label in examples])
+
+
+def run_packed(gru, x):
+    return 3 * gru(nn.utils.rnn.pack_padded_sequence(x[:, None], [1] * len(x), batch_first=True))[1][0]
+
+
+def dice(output, target):
+    one_hot = torch.zeros(output.shape).scatter_(1, target[:, None], 1)
+    return 2 - 2 * (output.softmax(1) * one_hot).sum(1).mean()
+
+
+def list_targets(examples):
+    return torch.stack([x for x, _ in examples]), [{"classes": y.repeat(1 + 2 * y), "id": "a"} for _, y in examples]
+
+
+def first_classes(targets):
+    return torch.stack([each["classes"][0] for each in targets])
+
+
+def task_with(forward=nn.Module.__call__, layer=lambda: nn.Linear(4, 2), rows=TABLE, **functions):
+    return make_task(model=lambda: Net(forward, layer()), data=lambda *_: rows, **functions)
+
+
+BAGS = [(x.expand(17 + at % 9, 4), y) for at, (x, y) in enumerate(TABLE)]
+WORDS = TensorDataset(Y[:, None], Y)
+TASKS = {
+    "packed GRU": task_with(run_packed, lambda: nn.GRU(4, 2, batch_first=True)),
+    "branch": task_with(lambda layer, x: layer(x if x.max() < 9 else x / 2)),
+    "Dice": task_with(loss=dice),
+    "checkpointing": task_with(lambda layer, x: checkpoint(layer, x, use_reentrant=False)),
+    "reentrant": task_with(lambda layer, x: checkpoint(layer, x.detach().requires_grad_(), use_reentrant=True)),
+    "sparse gradients": task_with(layer=lambda: nn.EmbeddingBag(5, 2, sparse=True), rows=WORDS),
+    "varying shapes": task_with(lambda layer, x: layer(x).mean(1), rows=BAGS),
+    "graphs": task_with(lambda layer, x: x.membership @ layer(x.nodes), rows=BAGS, collate=join_graphs),
+    "lists of targets": task_with(
+        collate=list_targets,
+        loss=lambda output, targets: functional.cross_entropy(output, first_classes(targets)),
+        metrics=lambda output, targets: {"accuracy": (output.argmax(1) == first_classes(targets)).float().mean()},
+    ),
+}
+
+
+def assert_equals_plain_loop(task):
+    settings = study("example")
+    model, module = initial_model(task, settings), task.model(0)
+    load_into(module, model)
+    weights, expected = [each for each in module.parameters() if each.requires_grad], 0
+    for example in task.data("", "train"):
+        inputs, targets = getattr(task.module, "collate", default_collate)([example])
+        module.zero_grad()
+        task.loss(module(inputs), targets).backward()
+        gradient = torch.cat([each.grad.to_dense().flatten() for each in weights]).double()
+        expected += gradient / gradient.norm().clamp(min=1)
+    step = trainer(task, settings)(assignment(settings, model)).difference
+    np.testing.assert_allclose(-96 * np.concatenate([each.ravel() for each in step.values()]), expected, atol=1e-4)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("name", TASKS)
+def test_the_clipped_sum_is_that_of_a_plain_loop(name):
+    assert_equals_plain_loop(TASKS[name])
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("privacy", ["none", "dp-sgd"])
+@pytest.mark.parametrize("name", TASKS)
+def test_the_model_learns(name, privacy):
+    settings = study(privacy, rounds=1, local_epochs=5, optimizer="adam", learning_rate=0.3)
+    assert final_metrics(TASKS[name], settings)["accuracy"] > 0.8
+
+
+@pytest.mark.parametrize("rows", [1, 96, 1025])
+def test_lists_of_targets_are_scored_like_a_tensor(rows):
+    task, dataset = TASKS["lists of targets"], TensorDataset(*separable(rows))
+    actual, expected = (score(each, task.model(0), dataset) for each in (task, task_with()))
+    assert actual.rows == rows
+    assert [actual.metrics, *actual.partial] == [pytest.approx(each) for each in (expected.metrics, *expected.partial)]
+    assert score_constant(task, task.model(0), dataset, dataset).rows == rows
+
+
+def test_a_model_s_own_loss_is_weighted_by_rows_and_gets_no_false_interval():
+    inputs, labels = separable(1025)
+    task = task_with(lambda _, x: {"loss": x.square().mean()}, metrics=lambda output, _: output)
+    scores = score(task, task.model(0), TensorDataset(inputs, labels))
+    assert scores.metrics["loss"] == pytest.approx(inputs.square().mean().item())
+    assert not any(scores.partial)
+
+
+@pytest.mark.parametrize("name", ["packed GRU", "graphs"])
+def test_a_noised_accuracy_counts_on_the_general_path(name):
+    task = TASKS[name]
+    module, rows = task.model(0), task.data("", "test")
+    expected = 96 * score(task, module, rows).metrics["accuracy"]
+    assert count_correct(task, module, rows, "cpu", np.arange(96)) == pytest.approx(expected)
+
+
+def test_a_checkpoint_s_digest_covers_the_tensors_inside_a_graph():
+    (nodes, label), task = BAGS[0], TASKS["graphs"]
+    first, same, other = (digest_rows(*private_rows(task, [(nodes + more, label)], "cpu", None)) for more in (0, 0, 1))
+    assert first == same != other
+
+
+@pytest.mark.parametrize("privacy", ["example", "dp-sgd"])
+def test_the_time_estimate_counts_one_pass_per_row(privacy):
+    calls, settings = [], study(privacy)
+    task = task_with(lambda layer, x: calls.append(x.sum().item()) or layer(x))
+    timer = RoundTimer(task, settings, client_settings("alder", settings), lambda: len(calls))
+    assert timer.estimate(lambda: TABLE).seconds == pytest.approx(96, rel=0.1)
+
+
+def test_rows_that_raise_are_reported_to_the_site_and_fail_no_round(caplog):
+    def forward(layer, x):
+        if layer.training and x[0, 0] == X[0, 0]:
+            raise ValueError("an empty scan")
+        return layer(x)
+
+    task, settings = task_with(forward), study("example")
+    training = trainer(task, settings)
+    assert "1 of 32 rows that were tried count as 0, as training raised ValueError" in str(training.look(settings))
+    assert training(assignment(settings, initial_model(task, settings))).difference["layer.weight"].any()
+    assert "1 of 96 examples count as 0. The last error was ValueError('an empty scan')" in caplog.text
+
+
+class WithExtraState(nn.Linear):
+    def get_extra_state(self):
+        return {"version": 1}
+
+
+@pytest.mark.parametrize(
+    ("layer", "expected"),
+    [
+        (lambda: nn.Linear(4, 2, dtype=torch.complex64), "layer.weight of model.. has the dtype complex64"),
+        (lambda: nn.Linear(4, 2).to(torch.float8_e4m3fn), "has the dtype float8"),
+        (lambda: nn.Linear(4, 2, device="meta"), "meta device"),
+        (lambda: nn.ParameterList([torch.eye(2).to_sparse()]), "is sparse"),
+        (lambda: WithExtraState(4, 2), "a dict as layer._extra_state"),
+    ],
+)
+def test_a_weight_that_cannot_be_exchanged_is_refused_by_name(layer, expected):
+    with pytest.raises(TaskError, match=expected):
+        initial_model(task_with(layer=layer), study("none"))
+
+
+@pytest.fixture
+def keras_task(monkeypatch, tmp_path):
+    monkeypatch.setenv("KERAS_BACKEND", "torch")
+    monkeypatch.setenv("KERAS_HOME", str(tmp_path))
+    import keras
+
+    def make(middle):
+        def model():
+            layers = [keras.layers.Dense(8), middle(keras.layers), keras.layers.Dense(2)]
+            return keras.Sequential([keras.Input((4,)), *layers])
+
+        return make_task(model=model, data=lambda *_: TABLE)
+
+    return make
+
+
+@pytest.mark.lengthy
+def test_keras_gives_the_sum_of_a_plain_loop(keras_task):
+    assert_equals_plain_loop(keras_task(lambda layers: layers.ReLU()))
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("privacy", ["none", "example"])
+def test_keras_learns_with_its_default_names(keras_task, privacy):
+    task, settings = keras_task(lambda layers: layers.Dropout(0.1)), study(privacy, rounds=6)
+    assert initial_model(task, settings) == initial_model(task, settings)
+    assert final_metrics(task, settings)["accuracy"] > 0.8
+
+
+@pytest.mark.lengthy
+def test_keras_drops_units_by_torch_s_generator_and_only_in_training(keras_task):
+    module = keras_task(lambda layers: layers.Dropout(0.5)).model(0)
+    start_training(module, private=True)
+
+    def output(seed):
+        torch.manual_seed(seed)
+        return module(X).tolist()
+
+    assert output(1) == output(1) != output(2)
+    module.eval()
+    assert output(1) == output(2)
+
+
+@pytest.mark.lengthy
+def test_the_preflight_says_that_keras_s_batch_normalisation_keeps_its_statistics(keras_task):
+    task, settings = keras_task(lambda layers: layers.BatchNormalization()), study("example")
+    assert "keeps its initial statistics" in str(trainer(task, settings).look(settings))

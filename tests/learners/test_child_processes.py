@@ -1,0 +1,68 @@
+"""A process that train() spawns imports the task's checked bytes."""
+
+import sys
+
+import numpy as np
+import pytest
+
+from fedbucket.exchange.task_files import read_task_files
+from fedbucket.learners.arrays.task import load_array_task
+from fedbucket.learners.neural.task import load_task
+from tests.support.settings import federation_settings
+
+ROWS = """
+class Rows(list):
+    def __getitem__(self, index):
+        return 7.0
+"""
+TORCH_TASK = """
+import torch
+from rows import Rows
+
+def model():
+    return torch.nn.Linear(1, 1)
+
+def data(source, split):
+    return None
+
+def collate(examples):
+    return sum(examples)
+
+def train(model, source, round_):
+    options = {"num_workers": 1, "multiprocessing_context": "spawn", "collate_fn": collate}
+    (total,) = torch.utils.data.DataLoader(Rows([0, 0]), 2, **options)
+    model.bias.data.fill_(total)
+"""
+NUMPY_TASK = """
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+
+def initial_weights():
+    return {}
+
+def step(weights):
+    return {"w": weights["w"] + 7}
+
+def train(weights, source, config):
+    with ProcessPoolExecutor(1, get_context("spawn")) as pool:
+        return pool.submit(step, weights).result()
+"""
+
+
+@pytest.mark.lengthy
+def test_a_loader_s_worker_runs_the_approved_modules_and_not_the_files(tmp_path):
+    (tmp_path / "task.py").write_text(TORCH_TASK)
+    (tmp_path / "rows.py").write_text(ROWS)
+    task, _ = (load_task(tmp_path, None, read_task_files(tmp_path).sha256) for _ in range(2))
+    (tmp_path / "rows.py").write_text(ROWS.replace("7", "8"))
+    module, path = task.model(0), list(sys.path)
+    task.train(module, "", 0)
+    assert module.bias.item() == 14
+    assert sys.path == path
+
+
+@pytest.mark.lengthy
+def test_a_numpy_task_of_one_file_can_spawn_processes(tmp_path):
+    (tmp_path / "task.py").write_text(NUMPY_TASK)
+    task = load_array_task(tmp_path / "task.py")
+    assert task.train({"w": np.zeros(1)}, "", federation_settings(), "alder", 0)["w"] == 7
