@@ -77,6 +77,7 @@ def _audit(found: "Audited") -> dict[str, Any]:
         "epsilon_if_masks_fail": found.if_masks_fail,
         "epsilon_audited": found.found.epsilon if found.found else None,
         "epsilon_trained": found.trained.epsilon if found.trained else None,
+        "epsilon_trained_general": found.trained_general.epsilon if found.trained_general else None,
         "confidence": found.confidence,
         "kept": found.kept,
     } | ({"round": found.round[0], "kind": found.round[1], "largest_move": found.largest_move} if found.round else {})
@@ -91,6 +92,7 @@ def _audit_table(found: "Audited", trials: int) -> str:
     tried = [
         (found.found, f"canaries, {trials}"),
         (found.trained, f"training from adversarial weights, {found.trainings}"),
+        (found.trained_general, f"training on the general path, {found.trainings}"),
     ]
     bounds = [f"ε ≥ {bound.epsilon:.4f} by {way} runs in each world" for bound, way in tried if bound]
     lines += [f"{'' if number else '  audited':<9}  {bound}" for number, bound in enumerate(bounds)]

@@ -56,6 +56,7 @@ def train_rounds(task, settings):
     for round_ in range(settings.rounds):
         learned, old = training(assignment(settings, model, round_)), layout.load(model)
         moved = {name: (old[name] + each).astype(old[name].dtype) for name, each in learned.difference.items()}
+        moved |= {name: moved[first] for name, first in learned.tied.items() if first in moved}
         model = layout.dump({**old, **moved, **learned.weights}, layout.layout_of(model).metadata)
     load_into(module := task.model(0), model)
     return module
