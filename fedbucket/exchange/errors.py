@@ -150,7 +150,12 @@ class TrainingPaused(FedbucketError):
 
 
 class RoundClosed(FedbucketError):
-    """A round closed while a client trained for it. Nothing is charged or stored."""
+    """A round closed while a client trained for it. Nothing is charged or stored.
+
+    Example:
+        with contextlib.suppress(fedbucket.RoundClosed):  # continue with the next round
+            round.submit(model.state_dict())
+    """
 
 
 class RunStopped(FedbucketError):
