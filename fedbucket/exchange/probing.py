@@ -15,7 +15,7 @@ from typing import Literal
 
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import Document
-from fedbucket.exchange.errors import AccessDenied, AlreadyExists, FedbucketError
+from fedbucket.exchange.errors import AccessDenied, AlreadyExists, FedbucketError, StoreUnavailable
 from fedbucket.exchange.stores import Store, exists
 from fedbucket.exchange.stores.cloud import CloudStore
 from fedbucket.exchange.stores.create_only import OVERWRITES, REMEDY
@@ -26,6 +26,7 @@ log = logging.getLogger(__name__)
 Trigger = Literal["event", "timer"]
 _HOUR = 3600.0
 _LONGEST = 60.0  # seconds; the timer's function must also do its sweep in the same call, however many inboxes there are
+_FIX_NETWORK = "check the network path to this bucket, and rerun: its permissions could not be tested"
 _FIX_BUCKETS = (
     "check that the settings name the right bucket; across clouds, exchange cards again and run `terraform apply`"
 )
@@ -221,4 +222,5 @@ def _errors_as_findings(tried: str) -> Iterator[list[Finding]]:
     try:
         yield found
     except FedbucketError as error:
-        found.append(Finding(check=tried, sound=False, came=str(error), todo=_FIX_BUCKETS))
+        todo = _FIX_NETWORK if isinstance(error, StoreUnavailable) else _FIX_BUCKETS
+        found.append(Finding(check=tried, sound=False, came=str(error), todo=todo))

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Set
 from contextlib import AbstractContextManager, contextmanager, suppress
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, ClassVar, Self, TypeVar
@@ -22,6 +22,7 @@ from fedbucket.exchange.errors import (
     StoreUnavailable,
     VersionMismatch,
 )
+from fedbucket.exchange.stores.network_faults import explain_network_fault
 from fedbucket.exchange.stores.parts import PART, Parts, Ranged, Upload, fill
 from fedbucket.exchange.stores.protocol import READ_LIMIT, ObjectInfo, Writer, check_key, check_prefix, is_key
 from fedbucket.exchange.stores.retries import Fault, failure, with_retries
@@ -276,7 +277,9 @@ class CloudStore(ABC):
         try:
             return call()
         except self.faults as error:
-            failed = failure(f"{key} in {self.url}" if key else self.url, self._fault(error), taken, self.taken)
+            fault = self._fault(error)
+            fault = replace(fault, network=explain_network_fault(error, fault.status, fault.code))
+            failed = failure(f"{key} in {self.url}" if key else self.url, fault, taken, self.taken)
         raise failed  # outside the handler, to drop the SDK's error: its text may hold a signed URL
 
     def _create_once(self, key: str, mark: str, call: Callable[[], _T]) -> _T | None:

@@ -47,11 +47,13 @@ class Fault:
 
     Attributes:
         login: if no credentials were found, the command with which a user logs in.
+        network: if the network stopped the request, the cause and its remedy.
     """
 
     status: int
     code: str
     login: str | None = None
+    network: str | None = None
 
 
 def with_retries(call: Callable[[], _T]) -> _T:
@@ -65,6 +67,8 @@ def with_retries(call: Callable[[], _T]) -> _T:
 
 def failure(what: str, fault: Fault, taken: type[StoreError], taken_words: Set[int | str]) -> StoreError:
     """Return the fedbucket error for a fault. `taken` is the error class for a failed precondition."""
+    if fault.network is not None:  # it says nothing of the object or of the caller's permissions
+        return StoreUnavailable(f"{what}: the store did not answer: {fault.network}")
     if fault.status in TRANSIENT:
         return StoreUnavailable(f"{what}: the store did not answer: {fault.code}")
     if taken_words & {fault.status, fault.code}:

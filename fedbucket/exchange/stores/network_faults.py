@@ -1,0 +1,94 @@
+"""Recognise a request that the network has stopped, which no IAM permission would fix.
+
+The messages are our own. An SDK's text is searched but never repeated, because it may hold a signed URL or the password
+of a proxy.
+"""
+
+import re
+import socket
+import ssl
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+_PERIMETER_ID = re.compile(r"vpcServiceControlsUniqueIdentifier: ?([\w-]{1,200})", re.ASCII)
+_TUNNEL_STATUS = re.compile(r"Tunnel connection failed: (\d{3})")
+_STORE_HEADERS = {"x-guploader-uploadid", "x-ms-request-id", "x-ms-error-code", "x-amz-request-id"}
+_PROXY_ERRORS = {"ProxyError", "ProxyConnectionError"}  # of urllib3 and requests, and of botocore
+_CONNECT_TIMEOUTS = {"ConnectTimeout", "ConnectTimeoutError"}
+
+_PERIMETER = (
+    "a VPC Service Controls perimeter refused the request{identifier}: ask its administrator for an ingress or egress "
+    "rule for this identity and Cloud Storage"
+)
+_FIREWALL = (
+    "the storage account's firewall refused the request (AuthorizationFailure): ask its owner to admit this address or "
+    "subnet in the account's network rules, or use its private endpoint"
+)
+_PROXY_LOGIN = "the proxy requires a login (407): set HTTPS_PROXY=http://USER:PASSWORD@HOST:PORT"
+_PROXY_BLOCK = "a proxy or web filter blocked the request: ask its administrator to allow the storage and login hosts"
+_PROXY_DOWN = "the proxy is unreachable, or cannot reach the store: check HTTPS_PROXY and NO_PROXY"
+_CERTIFICATE = (
+    "the server's TLS certificate is not trusted ({reason}): if your network inspects TLS, set REQUESTS_CA_BUNDLE and "
+    "AWS_CA_BUNDLE to a file that includes its root certificate. Otherwise check the endpoint and this machine's clock"
+)
+_NAME = "the host name was not found in DNS: check the bucket's URL, and set HTTPS_PROXY if your network needs a proxy"
+_NO_ROUTE = "no connection was accepted: check the endpoint and the firewall, or set HTTPS_PROXY if you need a proxy"
+
+
+def explain_network_fault(error: BaseException, status: int, code: str) -> str | None:
+    """Return the cause and the remedy if the network stopped a request; None for any other error.
+
+    Args:
+        status, code: as in `retries.Fault`.
+    """
+    if status == 407:
+        return _PROXY_LOGIN
+    if status == 403:
+        return _explain_denial(error, code)
+    return _explain_connection(list(_list_causes(error))) if status == 0 else None
+
+
+def _explain_denial(error: BaseException, code: str) -> str | None:
+    identifier = _PERIMETER_ID.search(str(error))
+    if identifier or code == "vpcServiceControls":
+        return _PERIMETER.format(identifier=f" (unique identifier {identifier[1]})" if identifier else "")
+    if code == "AuthorizationFailure":  # a missing role is AuthorizationPermissionMismatch
+        return _FIREWALL
+    headers = {name.lower(): value for name, value in _read_headers(error).items()}
+    is_foreign_page = headers.get("content-type", "").startswith("text/html") and _STORE_HEADERS.isdisjoint(headers)
+    return _PROXY_BLOCK if is_foreign_page else None
+
+
+def _read_headers(error: BaseException) -> Mapping[str, str]:
+    response: Any = getattr(error, "response", None)
+    if isinstance(response, dict):  # botocore
+        return dict(response.get("ResponseMetadata", {}).get("HTTPHeaders", {}))
+    return dict(getattr(response, "headers", {}))
+
+
+def _explain_connection(causes: list[BaseException]) -> str | None:
+    for cause in causes:
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return _CERTIFICATE.format(reason=getattr(cause, "verify_message", "verification failed"))
+        tunnel = _TUNNEL_STATUS.search(str(cause))
+        if tunnel:
+            return {"407": _PROXY_LOGIN, "403": _PROXY_BLOCK}.get(tunnel[1], _PROXY_DOWN)
+    names = {type(cause).__name__ for cause in causes}
+    if names & _PROXY_ERRORS:
+        return _PROXY_DOWN
+    if any(isinstance(cause, socket.gaierror) for cause in causes):
+        return _NAME
+    is_refused = any(isinstance(cause, ConnectionRefusedError) for cause in causes)
+    return _NO_ROUTE if is_refused or names & _CONNECT_TIMEOUTS else None
+
+
+def _list_causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error and those that it wraps, which the SDKs keep as causes or as arguments."""
+    pending, seen = [error], set()
+    while pending:
+        cause = pending.pop()
+        if id(cause) not in seen:
+            seen.add(id(cause))
+            yield cause
+            wrapped = (cause.__cause__, cause.__context__, getattr(cause, "inner_exception", None), *cause.args)
+            pending += [each for each in wrapped if isinstance(each, BaseException)]

@@ -1,0 +1,122 @@
+"""Each way in which a network stops a request has its own remedy. The real SDKs talk to servers on loopback."""
+
+import json
+import socket
+import time
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from threading import Thread
+
+import pytest
+
+from emulation.internet import Answer, internet
+from fedbucket.emulators.hosts.ports import free_port
+from fedbucket.exchange.errors import AccessDenied, StoreUnavailable
+from fedbucket.exchange.probing import ProbeResponder
+from fedbucket.exchange.stores import open_store, retries
+
+URLS = ["gs://bucket", "az://account/bucket", "s3://bucket"]
+HTML = {"Content-Type": "text/html"}
+
+
+@contextmanager
+def answering(status, headers=HTML, body=b"<html>Blocked</html>"):
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(status)
+            for name, value in (headers | {"Content-Length": len(body)}).items():
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(body)
+
+        def do_CONNECT(self):
+            self.do_GET()
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+
+
+@pytest.fixture
+def connect(monkeypatch):
+    monkeypatch.setattr(retries, "PAUSES", ())
+
+    def open_at(url, endpoint, proxy=""):
+        variables = {
+            "STORAGE_EMULATOR_HOST": endpoint,
+            "AZURE_STORAGE_CONNECTION_STRING": f"AccountName=account;AccountKey=a2V5;BlobEndpoint={endpoint}/account;",
+            "AWS_ENDPOINT_URL": endpoint,
+            "AWS_ACCESS_KEY_ID": "key",
+            "AWS_SECRET_ACCESS_KEY": "key",
+            "https_proxy": proxy,
+            **dict.fromkeys(("http_proxy", "no_proxy", "NO_PROXY"), ""),
+        }
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        return open_store(url)
+
+    return open_at
+
+
+def read_error(store):
+    with pytest.raises(StoreUnavailable) as caught:
+        list(store.list(""))
+    return str(caught.value)
+
+
+@pytest.mark.parametrize("url", URLS)
+@pytest.mark.parametrize(("status", "cause"), [(407, "requires a login"), (403, "blocked"), (502, "cannot reach")])
+def test_a_proxys_refusal_is_named_without_its_password(connect, url, status, cause):
+    with answering(status) as proxy:
+        error = read_error(connect(url, f"https://localhost:{free_port()}", proxy.replace("//", "//user:hunter2@")))
+    assert cause in error
+    assert "hunter2" not in error
+
+
+@pytest.mark.parametrize("url", URLS)
+def test_a_closed_port_a_dead_proxy_and_an_unknown_host_differ(connect, url, monkeypatch):
+    closed = f"localhost:{free_port()}"
+    assert "no connection was accepted" in read_error(connect(url, f"https://{closed}"))
+    assert "proxy is unreachable" in read_error(connect(url, f"https://{closed}", f"http://{closed}"))
+
+    def resolve_nothing(*_, **__):
+        raise socket.gaierror(socket.EAI_NONAME, "unknown")
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_nothing)
+    assert "DNS" in read_error(connect(url, f"https://{closed}"))
+
+
+@pytest.mark.parametrize("url", URLS)
+def test_tls_inspection_names_the_variable_that_fixes_it(connect, url, tmp_path, monkeypatch):
+    endpoint = f"https://localhost:{free_port()}"
+    with internet({"localhost": lambda _: Answer(403)}, tmp_path) as variables:
+        assert "REQUESTS_CA_BUNDLE" in read_error(connect(url, endpoint, variables["https_proxy"]))
+        for name in ("REQUESTS_CA_BUNDLE", "AWS_CA_BUNDLE"):
+            monkeypatch.setenv(name, variables["REQUESTS_CA_BUNDLE"])
+        with pytest.raises(AccessDenied):
+            list(connect(url, endpoint, variables["https_proxy"]).list(""))
+
+
+@pytest.mark.parametrize("url", URLS)
+def test_a_filters_page_is_not_taken_for_the_stores_own_denial(connect, url):
+    with answering(403) as endpoint:
+        assert "web filter" in read_error(connect(url, endpoint))
+    with answering(403, HTML | {"X-GUploader-UploadID": "1"}) as endpoint, pytest.raises(AccessDenied):
+        list(connect(url, endpoint).list(""))
+
+
+def test_a_service_perimeter_is_named_with_the_identifier_for_its_administrator(connect):
+    error = {"code": 403, "message": "Prohibited. vpcServiceControlsUniqueIdentifier: Ab_1-x"}
+    with answering(403, {"Content-Type": "application/json"}, json.dumps({"error": error}).encode()) as endpoint:
+        assert "perimeter refused the request (unique identifier Ab_1-x)" in read_error(connect(URLS[0], endpoint))
+
+
+def test_the_doctor_blames_a_storage_firewall_and_passes_no_permission(connect, tmp_path):
+    with answering(403, {"x-ms-error-code": "AuthorizationFailure"}, b"") as endpoint:
+        _identity, finding = ProbeResponder(connect(URLS[1], endpoint), list, list, tmp_path, time.time).examine("a")
+    assert finding.sound is False
+    assert "network rules" in finding.came
+    assert "network" in finding.todo
