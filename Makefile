@@ -3,6 +3,7 @@
 
 PYTHON ?= python3
 MINUTES ?= 10
+WORKERS ?= $(shell env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 VENV := .venv
 TEXTS := .cache/texts/vaderSentiment-0.5.zip
 BIN := $(VENV)/bin
@@ -17,7 +18,7 @@ PROGRAMS := terraform=1.15.5 tflint minio-server minio-client actionlint shellch
 	terraform-provider-time=0.14.0 terraform-provider-random=3.9.0
 WITH_TOOLS = PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH"
 # The tests start hundreds of processes, also in copies of the project. Without bytecode, each would compile the source.
-PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest --dist worksteal
+PYTEST = $(WITH_TOOLS) PYTHONDONTWRITEBYTECODE= tests/in-memory $(BIN)/python -m pytest --dist worksteal
 # Excluded from the functions' requirements: functions train on CPUs, and only PyPI's Linux builds of PyTorch need these.
 CUDA := cuda-bindings cuda-toolkit nvidia-cudnn-cu13 nvidia-cusparselt-cu13 nvidia-nccl-cu13 nvidia-nvshmem-cu13 triton
 RESOLVE = printf '%s\n' $(CUDA) | $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --excludes - \
@@ -27,7 +28,7 @@ SBOM = $(BIN)/python -W ignore::UserWarning -m cyclonedx_py requirements --outpu
 VERSION = -c 'import sys; print("%d.%d" % sys.version_info[:2])'
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long installation test-all fuzz soak conformance typed azurite requirements sbom lint site links breast-cancer loans cnn images lora-text pretrained clean help
+.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long test-ci installation test-all fuzz soak conformance typed azurite requirements sbom lint site links breast-cancer loans cnn images lora-text pretrained clean help
 
 demo: $(VENV)/examples  ## a network for handwritten digits at twenty small sites, with secure aggregation and differential privacy
 	@$(BIN)/python -m examples.demo
@@ -63,17 +64,20 @@ emulate: $(VENV)/dev azurite  ## the digits across emulated clouds: the parent i
 dev: $(VENV)/dev azurite  ## install the development environment and the cloud emulators
 
 test: $(VENV)/dev azurite  ## the quick tests: run them before every commit
-	$(PYTEST) -n 2 -m "not slow and not lengthy"
+	$(PYTEST) -n $(WORKERS) -m "not slow and not lengthy"
 
-# Three processes for two cores, because many of these tests wait for a server or a timeout.
+# One more process than cores, because many of these tests wait for a server or a timeout.
 test-long: $(VENV)/dev azurite transformers  ## the longer tests: whole runs, emulated clouds, the browser, Hugging Face models
-	$(PYTEST) -n 3 -m "lengthy and not slow"
+	$(PYTEST) -n $$(($(WORKERS) + 1)) -m "lengthy and not slow"
+
+test-ci: $(VENV)/dev azurite transformers  ## the quick and the longer tests in one session, in which they share their set-up
+	$(PYTEST) -n $$(($(WORKERS) + 1)) -m "not slow"
 
 installation: $(VENV)/dev azurite  ## install each role from the wheel, and the package from the sdist and from git; run the image's steps
 	PIP_COMPILE=false $(BIN)/python -m pytest -q tests/installation
 
 test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow
-	$(PYTEST) -n 2 -m "not alone"
+	$(PYTEST) -n $(WORKERS) -m "not alone"
 	$(PYTEST) -m alone
 
 terraform:  ## fmt, validate, test and tflint in every folder of infra/; FEDBUCKET_TF_PLUGINS lists local plugin folders
@@ -134,7 +138,7 @@ lint: $(VENV)/dev  ## check formatting, lint rules and types
 
 lint-ci: tools  ## lint the GitHub workflow and .ci/run
 	$(WITH_TOOLS) actionlint .github/workflows/*.yml
-	$(WITH_TOOLS) shellcheck .ci/run
+	$(WITH_TOOLS) shellcheck .ci/run tests/in-memory
 
 site: $(VENV)/dev  ## build the docs into build/site; fails on a broken link
 	@rm -rf $(PAGES) && mkdir -p $(PAGES) && ln -s $(CURDIR)/*.md $(SHOWN:%=$(CURDIR)/%) $(PAGES)/
