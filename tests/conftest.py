@@ -8,11 +8,16 @@ import secrets
 import shutil
 import socket
 import tempfile
+from collections import defaultdict
 from collections.abc import Generator
 
 import numpy as np
 import pytest
 from hypothesis import settings
+
+from tests.support.sampling import choose_covering
+
+gc.set_threshold(20_000)  # at the default of 700, the collector takes a sixth of the time of large imports
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # read by torch when it is loaded: on small tensors its threads only wait
 
@@ -50,6 +55,23 @@ SEED = os.environ.setdefault("FEDBUCKET_SIMULATION_SEED", str(secrets.randbelow(
 def pytest_report_header() -> str:
     """Print the seed of the simulation."""
     return f"simulation: FEDBUCKET_SIMULATION_SEED={SEED}"
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark as `slow` the cases of a `sampled` test that its covering sample does not need."""
+    grids = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("sampled") and not item.get_closest_marker("slow"):
+            grids[item.parent, item.originalname].append(item)
+    for grid in grids.values():
+        cases = [{(name, id(value)) for name, value in item.callspec.params.items()} for item in grid]
+        for index in set(range(len(grid))) - choose_covering(cases):
+            grid[index].add_marker(pytest.mark.slow)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "sampled: CI runs each value of each parameter, and `make test-all` the grid")
 
 
 def pytest_collection_finish() -> None:

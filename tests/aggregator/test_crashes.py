@@ -45,6 +45,7 @@ def count_calls(act: Callable[[Federation], object], federation: Federation) -> 
     [(SETTINGS, Unavailable, True), (NOISED, Killed, True), (SETTINGS, Killed, False), (NOISED, Unavailable, False)],
     ids=["failed-and-redelivered", "noised-killed-redelivered", "killed-and-swept", "noised-failed-swept"],
 )
+@pytest.mark.sampled
 def test_a_crash_at_any_call_of_a_run_changes_nothing(
     when: str, settings: FederationSettings, error: type[BaseException], redelivered: bool
 ):

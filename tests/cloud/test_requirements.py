@@ -119,9 +119,12 @@ def applies(requirement: Requirement, version: str, extra: str = "") -> bool:
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("function", [file for file in EXTRAS if file.endswith("/requirements.txt")])
-def test_the_bill_of_materials_of_a_function_names_its_pins_and_is_cyclonedx(function: str) -> None:
-    command = ["-m", "cyclonedx_py", "requirements", "--output-reproducible", ROOT / function]
+@pytest.mark.sampled
+@pytest.mark.parametrize("cloud", ["gcp", "azure"])
+@pytest.mark.parametrize("side", ["parent", "client"])
+def test_the_bill_of_materials_of_a_function_names_its_pins_and_is_cyclonedx(cloud: str, side: str) -> None:
+    function = f"{cloud}_function/{side}/requirements.txt"
+    command = ["-m", "cyclonedx_py", "requirements", "--output-reproducible", "--no-validate", ROOT / function]
     done = subprocess.run([sys.executable, "-W", "ignore", *command], capture_output=True, text=True, check=True)
     assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(done.stdout) is None
     named = {each["name"]: each["version"] for each in json.loads(done.stdout)["components"]}

@@ -1,4 +1,4 @@
-"""The command line as a person meets it: every command is run as a program of its own."""
+"""The command line as a person meets it."""
 
 import json
 import os
@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import chdir, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -34,9 +34,14 @@ def metrics(output, target):
 
 
 def fedbucket(*arguments: object, cwd: Path, status: int = 0) -> subprocess.CompletedProcess[str]:
-    """Run the command line in `cwd` and hold it to its exit status."""
+    """Run the command line in `cwd` and check its exit status. Only `run`, which starts workers, gets a process."""
     command = [sys.executable, "-m", "fedbucket", *map(str, arguments)]
-    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    if arguments[0] == "run":
+        done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    else:
+        with chdir(cwd):
+            result = CliRunner().invoke(main, command[3:], prog_name="fedbucket", catch_exceptions=False)
+        done = subprocess.CompletedProcess(command, result.exit_code, result.stdout, result.stderr)
     assert done.returncode == status, f"status {done.returncode}\n{done.stdout}\n{done.stderr}"
     assert "Traceback" not in done.stderr, done.stderr
     return done

@@ -1,4 +1,4 @@
-"""`start`, `prune` and `report` as the owner of a parent bucket meets them: each a program of its own."""
+"""`start`, `prune` and `report` as the owner of a parent bucket meets them."""
 
 import json
 import subprocess

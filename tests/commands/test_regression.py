@@ -209,6 +209,7 @@ def test_a_cox_model_predicts_risks_from_the_sites_own_baseline(cli):
         assert pd.read_csv(out)["risk"].mean() == pytest.approx(expected, abs=0.02)
 
 
+@pytest.mark.lengthy
 def test_a_private_survival_study_gives_hazard_ratios_curves_and_risks(cli):
     new(cli, pool(simulate_sites("survival", (3000, 3000))), *SURVIVAL, "--group", "stage")
     results = json.loads(cli(*RUN, "--json"))["regression"]

@@ -35,6 +35,7 @@ def fedbucket(folder: Path, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize("where", ["run", "file://{}/run/buckets/parent"])
+@pytest.mark.lengthy
 def test_every_command_reads_an_earlier_run(earlier: Path, where: str) -> None:
     run = where.format(earlier)
     assert json.loads(fedbucket(earlier, "status", run, "--json"))["finished"] == "rounds"

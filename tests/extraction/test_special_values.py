@@ -58,6 +58,7 @@ def test_bits_are_numbers_and_zero_dates_are_missing(extract, mariadb):
 
 @pytest.mark.parametrize("expression", ["MAX(b)", "COALESCE(b, b)", "IFNULL(b, 0)", "(SELECT b FROM t)", "IF(1, b, b)"])
 @pytest.mark.parametrize(("width", "value"), [(1, 1), (8, 49), (12, 272)])
+@pytest.mark.sampled
 def test_an_expression_of_bits_is_the_same_number(extract, mariadb, expression, width, value):
     mariadb.execute(f"CREATE TABLE t (b BIT({width})); INSERT INTO t VALUES ({value})")
     extract(mariadb.url, f"SELECT {expression} AS x FROM t")

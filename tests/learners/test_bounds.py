@@ -49,7 +49,9 @@ def largest_moves(learner, probes, seed=0):
     return np.array(moves)
 
 
-@pytest.mark.parametrize("probes", [6, pytest.param(100, marks=pytest.mark.lengthy)])
+@pytest.mark.parametrize(
+    "probes", [6, pytest.param(24, marks=pytest.mark.lengthy), pytest.param(100, marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("name", TABLES)
 def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
     moves = largest_moves(learner_of(name), probes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from functools import cache
 from itertools import pairwise
 from typing import Any
 
@@ -41,14 +42,20 @@ STATED = (
 every_run = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
 
 
+@cache
+def page_of(run: Any) -> Any:
+    """Return a run's page, which all tests share."""
+    return page(run())
+
+
 @every_run
 def test_every_element_of_the_page_is_closed_in_order(run: Any) -> None:
-    assert page(run()).open == []
+    assert page_of(run).open == []
 
 
 @every_run
 def test_the_page_names_no_address_to_fetch_anything_from(run: Any) -> None:
-    shown = page(run())
+    shown = page_of(run)
     assert "//" not in re.sub(r"/\*.*?\*/|;base64,[^\"]*", "", shown.source)
     assert not shown.attributes("src")
     assert all(address.startswith(("#", "data:")) for address in shown.attributes("href"))
@@ -58,26 +65,26 @@ def test_the_page_names_no_address_to_fetch_anything_from(run: Any) -> None:
 
 @every_run
 def test_the_browser_is_told_to_load_nothing(run: Any) -> None:
-    assert "default-src 'none'; style-src 'unsafe-inline'" in page(run()).attributes("content")
+    assert "default-src 'none'; style-src 'unsafe-inline'" in page_of(run).attributes("content")
 
 
 @every_run
 def test_no_script_runs_in_the_page(run: Any) -> None:
-    shown = page(run())
+    shown = page_of(run)
     assert not [tag for tag, _, _ in shown.elements if tag == "script"]
     assert not [name for _, attrs, _ in shown.elements for name in attrs if name.startswith("on")]
 
 
 @every_run
 def test_every_figure_has_a_role_and_a_label(run: Any) -> None:
-    for attributes in page(run()).figures:
+    for attributes in page_of(run).figures:
         assert attributes["role"] == "img"
         assert len(attributes["aria-label"] or "") > 5
 
 
 @every_run
 def test_every_chart_is_described_by_its_numbers(run: Any) -> None:
-    for attributes in page(run()).figures:
+    for attributes in page_of(run).figures:
         title, _, numbers = (attributes["aria-label"] or "").partition(". ")
         assert title
         assert re.search(r"\d.*\.$", numbers)
@@ -85,7 +92,7 @@ def test_every_chart_is_described_by_its_numbers(run: Any) -> None:
 
 @every_run
 def test_the_sections_come_in_the_order_of_a_reader_in_a_hurry(run: Any) -> None:
-    sections = [attrs["id"] for tag, attrs, _ in page(run()).elements if tag == "section"]
+    sections = [attrs["id"] for tag, attrs, _ in page_of(run).elements if tag == "section"]
     order = ["account", "downloads", "folds", "privacy", "masks", "rounds", "identity"]
     assert sections == [each for each in order if each in sections]
     assert {"account", "identity"} <= set(sections)
@@ -93,7 +100,7 @@ def test_the_sections_come_in_the_order_of_a_reader_in_a_hurry(run: Any) -> None
 
 @every_run
 def test_no_epsilon_is_printed_without_its_unit_and_delta(run: Any) -> None:
-    shown = page(run())
+    shown = page_of(run)
     for text in (shown.text, *shown.attributes("content"), *shown.attributes("aria-label")):
         values = re.findall(r"ε\W{0,3}\d", text)
         stated = re.findall(STATED, text)

@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from itertools import islice
 
 import pytest
 
@@ -62,6 +63,7 @@ def test_the_departures_of_a_schedule_are_the_whole_schedule(seed: int):
     assert run(seed, drawn.departures) == drawn
 
 
+@pytest.mark.lengthy
 def test_a_failing_schedule_shrinks_to_the_few_departures_that_matter():
     with campaign.called(QUORUM).applied():
         failed = next(outcome for outcome in map(run, range(100)) if outcome.law and len(outcome.departures) > 50)
@@ -77,8 +79,8 @@ def test_a_failing_schedule_shrinks_to_the_few_departures_that_matter():
 
 @pytest.mark.lengthy
 def test_most_mutants_are_found_by_the_first_schedules():
-    found = [number for number in range(len(MUTANTS)) if campaign.hunt(number, first_seed=0, patience=6) is not None]
-    assert len(found) >= 20
+    found = (number for number in range(len(MUTANTS)) if campaign.hunt(number, first_seed=0, patience=6) is not None)
+    assert len(list(islice(found, 20))) == 20
 
 
 @pytest.mark.slow

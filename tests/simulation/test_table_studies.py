@@ -43,6 +43,7 @@ def assert_one_charged_release_per_round(federation):
 
 @pytest.mark.parametrize("masked", [False, True])
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.sampled
 def test_random_crashes_cost_no_second_release_and_leave_a_history_that_verifies(tmp_path, seed, masked):
     plan = Flaky(seed, 0.004)
     federation = study(tmp_path, plan, masked).run(Random(seed), duplicates=True, sweeps=Random(seed))
@@ -60,6 +61,7 @@ def test_random_crashes_cost_no_second_release_and_leave_a_history_that_verifies
     ],
     ids=["release", "summary", "model"],
 )
+@pytest.mark.sampled
 def test_a_function_that_is_killed_before_a_write_of_any_kind_of_round_is_resumed(tmp_path, round_, call):
     plan = Crash(call(round_), "before", Killed)
     federation = study(tmp_path, plan).run()

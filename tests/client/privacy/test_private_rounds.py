@@ -93,6 +93,7 @@ def crashes(prepare: Callable[[], Scene]) -> list[tuple[Scene, Crash]]:
 @pytest.mark.lengthy
 @every_mechanism
 @pytest.mark.parametrize("prepare", [by_ticket, by_timer])
+@pytest.mark.sampled
 def test_a_client_that_dies_at_any_call_releases_one_file_a_round_and_pays_for_it_once(
     mechanism: str, prepare: Callable[[str], Scene]
 ):

@@ -36,6 +36,7 @@ assert clipped_gradient_sum(torch.nn.Linear(2, 2), torch.nn.functional.cross_ent
 """
 
 
+@pytest.mark.lengthy
 def test_a_run_and_a_clipped_sum_finish_without_the_private_names(tmp_path):
     new_federation(tmp_path)
     script = f"import sys; sys.path.append({str(ROOT)!r})\n{WITHOUT_PRIVATE_NAMES}"

@@ -47,7 +47,9 @@ def learner_of(name, noise_sd=2.0):
     return choose_method(Study(TABLES[name], 6, 2000, noise_sd))
 
 
-@pytest.mark.parametrize("probes", [6, pytest.param(60, marks=pytest.mark.lengthy)])
+@pytest.mark.parametrize(
+    "probes", [6, pytest.param(24, marks=pytest.mark.lengthy), pytest.param(60, marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("name", TABLES)
 def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
     moves = largest_moves(learner_of(name), probes)

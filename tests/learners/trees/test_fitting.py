@@ -33,6 +33,7 @@ def test_thirty_rounds_are_as_good_as_pooled_boosting(classes):
 
 
 @pytest.mark.parametrize("classes", [0, 2, 3])
+@pytest.mark.lengthy
 def test_the_same_rows_give_the_same_bytes_however_they_are_divided(classes):
     table, rows = tree_table(classes), generate(900, classes)
     order = np.argsort(rows.values["a"])
