@@ -70,10 +70,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             grid[index].add_marker(pytest.mark.slow)
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "sampled: CI runs each value of each parameter, and `make test-all` the grid")
-
-
 def pytest_collection_finish() -> None:
     """Spare the garbage collector the modules and tests, which live until the end."""
     gc.freeze()
