@@ -94,14 +94,13 @@ def imports() -> list[Import]:
 
 def _imports_of(path: Path) -> Iterator[Import]:
     name, tree = path.relative_to(ROOT).as_posix(), ast.parse(path.read_bytes())
-    unseen = {id(node) for block in ast.walk(tree) if _is_typing_block(block) for node in ast.walk(block)}
-    functions = [
-        node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
-    ]
-    lazy = {id(node) for function in functions for node in ast.walk(function)}
-    for node in ast.walk(tree):
+    pending = [(tree, False, False)]
+    for node, lazy, typing in pending:
         for module in _modules(node):
-            yield Import(name, node.lineno, module, id(node) in lazy, id(node) in unseen)  # type: ignore[attr-defined]
+            yield Import(name, node.lineno, module, lazy, typing)
+        lazy = lazy or isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
+        typing = typing or _is_typing_block(node)
+        pending.extend((child, lazy, typing) for child in ast.iter_child_nodes(node))
 
 
 def _modules(node: ast.AST) -> list[str]:
