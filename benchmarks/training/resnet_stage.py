@@ -30,7 +30,7 @@ from fedbucket.learners.neural.training import evaluate, fit
 _NAME = "microsoft/resnet-50"
 _IMAGES = 600  # of each site, and of the test set
 _LOCAL = TrainSettings(optimizer="adam", learning_rate=0.001, batch_size=64)
-_LOCAL_EPOCHS = 4
+_LOCAL_EPOCHS = 12
 
 
 def model() -> nn.Module:
@@ -67,8 +67,8 @@ def train_locally(number: int) -> float:
 
 
 @click.command()
-@click.option("--rounds", default=6, show_default=True)
-@click.option("--learning-rate", default=0.001, show_default=True, help="Of the parent's optimizer.")
+@click.option("--rounds", default=10, show_default=True)
+@click.option("--learning-rate", default=0.0005, show_default=True, help="Of the parent's optimizer.")
 @click.option("--out", type=click.Path(path_type=Path), help="A file for the results.")
 def main(rounds: int, learning_rate: float, out: Path | None) -> None:
     require_modules("images", "mlxtend")
@@ -81,7 +81,7 @@ def main(rounds: int, learning_rate: float, out: Path | None) -> None:
     results = {
         "private": summary["metrics"]["federated"]["accuracy"],
         "batch normalisation": summary["batch_norm"],
-        "local-only": [train_locally(number) for number in (1, 2, 3)],
+        "local-only": train_locally(1),  # the sites are random samples of one data set
         "CPU seconds": round(time.process_time()),
     }
     publish(results, out)

@@ -204,7 +204,7 @@ class LocalTraining:
         else:
             found += self._try_training(task, everything, settings)
         if is_adapted:
-            found += warn_of_failing_export(task)
+            found += warn_of_failing_export(task, settings.train.batch_norm if settings.guarantee else None)
         return PreflightResult(found, shapes, base)
 
     def _look_at_rows(

@@ -14,7 +14,9 @@ from torch.nn import Module
 
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.model_file import PERSONALIZED, PRIVACY
+from fedbucket.exchange.settings.train import BatchNormChoice
 from fedbucket.exchange.weights import layout
+from fedbucket.learners.neural.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.peft_base import (
     build_plain_base,
     build_trained_base,
@@ -27,6 +29,7 @@ from fedbucket.learners.neural.peft_models import OTHER_WEIGHTS, Adapted, find_a
 from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.weights import arrays_of, floating
 from fedbucket.learners.personalization import NOT_COVERED
+from fedbucket.learners.tasks.normalisation import GROUPS
 
 _TRIAL_STEP = 0.05  # sd of the change that stands in for training: a new adapter often has no effect at all
 
@@ -64,9 +67,15 @@ def save_adapter(
 
 
 @lru_cache(maxsize=1)  # the clients of a local run share a task
-def warn_of_failing_export(task: Task) -> tuple[str, ...]:
-    """Return a warning if the task's adapter could not be exported after training. No data are used."""
+def warn_of_failing_export(task: Task, batch_norm: BatchNormChoice | None = None) -> tuple[str, ...]:
+    """Return a warning if the task's adapter could not be exported after training. No data are used.
+
+    Args:
+        batch_norm: the setting of a private study; None without privacy.
+    """
     module = task.model(0)
+    if batch_norm is not None:
+        convert_batch_norms(module, batch_norm)
     with torch.no_grad():
         for weight in module.parameters():
             if weight.requires_grad:
@@ -81,6 +90,11 @@ def warn_of_failing_export(task: Task) -> tuple[str, ...]:
 
 def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
     """Write the adapter, and return whether its base must be exported too; raises TaskError if that does not help."""
+    if any(hasattr(layer, GROUPS) for layer in adapted.base.modules()):
+        raise TaskError(
+            f"{task.path}: its batch normalisation is converted to GroupNorm, which a PEFT adapter cannot record: "
+            'use `fedbucket.load`, or train with train.batch_norm = "stored"'
+        )
     with task.blamed("saving the adapter"):
         adapted.write(folder)
 

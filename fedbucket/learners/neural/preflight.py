@@ -4,6 +4,7 @@
 `check_own_training`, and a refusal would reveal that, so only a person runs them: in `check`, `approve` and `run`.
 """
 
+import re
 from collections.abc import Hashable, Sized
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -53,6 +54,7 @@ _TRIED = 32  # rows, spread evenly over the data
 _REORDERED = 4  # of those rows, which are also tried in reverse order
 _MOST_SHAPES, _MOST_COLLATED_SHAPES = 4, 24  # among those rows, beyond which single rows are faster
 _NO_GRADIENT = 1e-6  # L2 norm of their summed gradients, each clipped to 1
+_MISMATCH = re.compile(r"same dtype|scalar type|Input type|cannot be multiplied|to have \d+ channels")  # of torch
 _NOT_FINITE = "look for NaN in the data, an index beyond its embedding, or BCELoss on numbers outside 0 to 1"
 
 
@@ -166,18 +168,33 @@ def _depends_on_order(trial: _Trial) -> bool:
 def _check_shapes(trial: _Trial) -> tuple[str, ...]:
     task, guarantee = trial.task, trial.settings.guarantee
     module, own = build_trial_model(task, trial.settings, trial.device)
+    general = GeneralPath(module, task.loss, own.load_base)
     notes = [*check_training_step(task, module), *list_keras_notes(module)]
     if guarantee is not None:
         with task.blamed("training"):
-            general = GeneralPath(module, task.loss, own.load_base)
             notes += note_changed_buffers(find_changed_buffers(general, vary_synthetic_rows(trial.like)))
     row = Batch(ungroup_rows(trial.like[0]), ungroup_rows(trial.like[1]), 1)
     is_per_example = guarantee is not None and guarantee.unit == "example"
+    if is_per_example and trial.device != "mps":
+        with task.blamed("training"):
+            _raise_programming_error(PathChooser(general, own).find_constant_error(trial.like))
     can_stack = has_only_tensors(row[:2]) and all(each.ndim for each in list_tensors(row))
     if (is_per_example or frozen(module)) and can_stack:
         # Among the several rows of one example, a loss may compare rows and weigh classes.
         check_synthetic_rows(task, module, row, per_example=is_per_example and is_single_row(row))
     return tuple(notes)
+
+
+def _raise_programming_error(error: BaseException | None) -> None:
+    """Raise the error of all synthetic rows if real rows would have it too: each would count as 0, at the full charge.
+
+    Other errors pass, since a task may need valid values, such as boxes with a positive width.
+    """
+    if error is None:
+        return
+    cause = error.__cause__ or error
+    if isinstance(cause, TypeError | NameError | ImportError) or _MISMATCH.search(str(cause)):
+        raise error
 
 
 def _explain(task: Task, error: BaseException | None) -> str:

@@ -54,8 +54,12 @@ def map_tensors(function: Callable[..., Any], first: Any, *others: Any) -> Any:
 
 def mark_row_lists(rows: Sequence[int], first: Any, *others: Any) -> Any:
     """Return `first` with a `RowList` for each list whose length is the number of rows, there and in other batches."""
-    if isinstance(first, list | tuple) and [len(each) for each in (first, *others)] == list(rows):
-        return RowList(first)
+    if isinstance(first, list | tuple | Mapping):
+        lengths = [len(each) for each in (first, *others)]
+        if lengths == list(rows) and not isinstance(first, Mapping):
+            return RowList(first)
+        if len(set(lengths)) > 1:  # such as one output per time step
+            return first
     return _map_parts(partial(mark_row_lists, rows), first, *others)
 
 

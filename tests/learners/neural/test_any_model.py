@@ -168,6 +168,23 @@ def test_rows_that_raise_are_reported_to_the_site_and_fail_no_round(caplog):
     assert "1 of 96 examples count as 0. The last error was ValueError('an empty scan')" in caplog.text
 
 
+@pytest.mark.parametrize("row", [X[0].double(), X[0, :3]], ids=["dtype", "shape"])
+def test_a_deployed_site_refuses_a_task_that_would_fail_on_every_row(row):
+    task, settings = task_with(rows=[(row, Y[0])] * 96), study("example")
+    with pytest.raises(TaskError, match="training raised RuntimeError"):
+        trainer(task, settings, deployed=True)(assignment(settings, initial_model(task, settings), is_first=True))
+
+
+def test_a_task_that_rejects_all_synthetic_values_still_trains():
+    def forward(layer, x):
+        if not (x[:, 0] == 7).all():
+            raise ValueError("expected the start token")
+        return layer(x)
+
+    task, settings = task_with(forward, rows=[(torch.full((4,), 7.0), Y[0])] * 96), study("example", rounds=1)
+    assert final_metrics(task, settings)["accuracy"] == 1
+
+
 class WithExtraState(nn.Linear):
     def get_extra_state(self):
         return {"version": 1}

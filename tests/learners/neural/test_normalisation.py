@@ -11,11 +11,12 @@ from torch.utils.data import TensorDataset
 
 import fedbucket
 from fedbucket.commands import main
-from fedbucket.exchange.errors import InvalidTensorFile, UnsupportedModel
+from fedbucket.exchange.errors import InvalidTensorFile, TaskError, UnsupportedModel
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.baseline import ADAM, TimeLimit, train_to_convergence
 from fedbucket.learners.neural.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.peft_export import save_adapter
 from fedbucket.learners.neural.task import load_task
 from fedbucket.learners.neural.weights import arrays_of, load_into
 from fedbucket.learners.tasks.normalisation import GROUPS, count_treatments
@@ -110,6 +111,19 @@ def test_a_task_s_own_training_keeps_the_stored_statistics():
 
     train_rounds(task_with(pretrained, train=train), study("client", rounds=1))
     assert set(variances) == {0.5}
+
+
+@pytest.mark.lengthy
+def test_an_adapter_that_cannot_record_the_conversion_is_refused_and_the_preflight_says_so(tmp_path):
+    from peft import LoraConfig, get_peft_model
+
+    def model():
+        return get_peft_model(task_with(new).model(0), LoraConfig(target_modules=["0"], modules_to_save=["1"]))
+
+    task, settings = make_task(model=model, data=lambda *_: TensorDataset(X, Y)), study("example", rounds=1)
+    assert "cannot record" in str(trainer(task, settings).look(settings))
+    with pytest.raises(TaskError, match="cannot record"):
+        save_adapter(task, train_rounds(task, settings), tmp_path)
 
 
 class NormAndActivation(nn.BatchNorm2d):
