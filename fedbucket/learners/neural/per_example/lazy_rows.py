@@ -100,10 +100,11 @@ class LazyRows:
                     continue  # an example without rows is a hole
                 if is_vectorised(row):
                     _seat_row(waiting[describe_layout(row), len(seats)], place, row)
-                    held += sum(tensor.nbytes for tensor in list_tensors(row))
                 else:
                     singles[block.start + place] = row
-            is_full = block.stop - done >= _SHARED_SLOTS or held >= _SHARED_BYTES or len(singles) >= _GENERAL_BLOCK
+                held += sum(tensor.numel() * tensor.itemsize for tensor in list_tensors(row))
+            has_only_singles = not waiting and len(singles) >= _GENERAL_BLOCK  # which gain nothing by waiting
+            is_full = block.stop - done >= _SHARED_SLOTS or held >= _SHARED_BYTES or has_only_singles
             if is_full or block.stop == len(slots) or not self.shares_passes:
                 passes = [_join_pass(*key, rows) for key, some in waiting.items() for rows in some]
                 yield Work(block.stop, passes, singles)

@@ -158,3 +158,10 @@ def test_rows_that_share_passes_keep_their_places_and_are_summed_in_float64(monk
     assert len(passes) < 30
     monkeypatch.setattr(float32_sum, "suits", lambda *_: pytest.fail("its bound needs rows to stay in their passes"))
     assert flat_sum(Text(), texts(), slots.clip(max=39), 16, True).any()
+
+
+def test_rows_on_the_general_path_do_not_cut_shared_passes_short():
+    rows = LazyRows(96, texts(96).__getitem__, 16, True)
+    mixed = rows.plan_work(np.arange(96), lambda row: row[0]["tokens"].shape[1] < 3)
+    assert [work.done for work in mixed] == [96]
+    assert [work.done for work in rows.plan_work(np.arange(48), lambda _: False)] == [16, 32, 48]
