@@ -12,6 +12,7 @@ from typing import get_args
 import click
 
 from fedbucket.client.studies.member import Member
+from fedbucket.commands.brief import echo_lines, format_notices
 from fedbucket.commands.deciding import APPROVER, confirm, name_approver
 from fedbucket.commands.naming import STUDY_ARGUMENT, NamingCommand
 from fedbucket.commands.terminal import FILE, is_interactive, plain_errors
@@ -25,8 +26,9 @@ from fedbucket.consortium.member_access import (
     relay_decision,
 )
 from fedbucket.consortium.review import Review, review_study
+from fedbucket.consortium.review_notices import list_review_notices
 from fedbucket.consortium.review_sheet import write_sheet
-from fedbucket.consortium.review_summary import FIT, summarize_review
+from fedbucket.consortium.review_summary import summarize_review
 from fedbucket.consortium.review_text import describe_budget, describe_decision, list_sections, review_json
 from fedbucket.exchange.consortium import DeclineCode
 from fedbucket.exchange.errors import ConsentRefused, FedbucketError, UpgradeNeeded
@@ -171,6 +173,7 @@ def _decide(
         epsilon = click.prompt(questions.ASK_FOR_BUDGET, value_proc=_parse_epsilon)
         review = review_study(member, review.settings, review.checks, epsilon)
         _print_sections({"Budget": list(describe_budget(review))})
+        echo_lines(format_notices(each for each in list_review_notices(review) if each.code == "partial-budget"))
     decisions.require_approvable(review)
     confirmed = _ask_questions(review, answers)
     fingerprint = answers.fingerprint
@@ -267,23 +270,24 @@ def _save_sheet(
 
 
 def _print_review(review: Review, sheet: Path | None, is_full: bool) -> None:
-    """Print the summary, and then everything, or where to find it. Doubts about the data get their details at once."""
+    """Print the summary, and then everything, or where to find it. Data that do not fit get their details at once."""
     summary = summarize_review(review)
     if summary.danger is not None:
-        _print_wrapped(f"this study has no differential privacy. {summary.danger}", "WARNING: ")
+        _print_wrapped(str(summary.danger), "WARNING: ")
     _print_wrapped(summary.purpose, "")
     proposer = f", from {summary.coordinator}" if summary.coordinator else ""
     heading = f"{summary.kind} {review.settings.name}{proposer}, for {review.client}"
     for name, fact in {"Study": heading, **summary.facts}.items():
         _print_wrapped(str(fact), f"  {name:<{_MARGIN}} ", 3 + _MARGIN)
-    for warning in summary.warnings:
-        _print_wrapped(str(warning), "warning: ")
+    for notice in summary.warnings:
+        _print_wrapped(notice.line, "")
+        echo_lines(notice.snippet_lines)
     sections = list_sections(review)
     if is_full:
         click.echo()
         _print_sections(sections | {"Sheet": [str(sheet)] if sheet else []})
         return
-    if FIT in summary.facts and summary.facts[FIT].tone == "warn":
+    if review.checks is not None and review.checks.data == "unfit":
         _print_sections({"Data": sections["Data"]})
     click.echo(visible(f"Full review: --show, or {sheet}" if sheet else "Full review: --show"))
 

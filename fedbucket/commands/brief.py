@@ -7,9 +7,10 @@ from itertools import pairwise
 
 import click
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.promise import epsilon_if_masks_fail
 from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.statement import EXACT_SUMS, NO_PRIVACY
+from fedbucket.exchange.statement import NO_PRIVACY
 from fedbucket.exchange.visible import visible
 from fedbucket.results.names import Names
 from fedbucket.results.rounding import format_spent
@@ -93,14 +94,11 @@ def describe_privacy(settings: FederationSettings) -> str:
     return text if unmasked is None else f"{text} (ε = {format_spent(unmasked)} if it fails)"
 
 
-def list_privacy_warnings(settings: FederationSettings) -> list[str]:
-    """Return the warning on an exact count or baseline table. Other kinds of study give a stronger one themselves."""
-    is_descriptive = settings.table is not None and settings.table.entry.is_descriptive
-    return (
-        [f"warning: This study has no differential privacy. {EXACT_SUMS}"]
-        if settings.sends_exact_sums and is_descriptive
-        else []
-    )
+def format_notices(notices: Iterable[Notice]) -> Iterator[str]:
+    """Yield each notice, whole."""
+    for notice in notices:
+        yield from wrap(notice.line)
+        yield from notice.snippet_lines
 
 
 def _shorten(text: str, first: str, hanging: str) -> list[str]:

@@ -4,7 +4,6 @@ import json
 import shutil
 import sys
 import tempfile
-from dataclasses import asdict
 from pathlib import Path
 from textwrap import indent
 from typing import Any
@@ -35,7 +34,7 @@ from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.learners.site import SiteAccess
 from fedbucket.operations.agreed_settings import find_agreed_settings, find_task_file
 from fedbucket.operations.preflight import run_preflight
-from fedbucket.operations.table_check import check_table, describe_findings
+from fedbucket.operations.table_check import check_table, describe_findings, describe_verdict
 from fedbucket.runs.folder import find_client_files
 from fedbucket.tables.file_section import format_declaration, place_headings, update_declaration
 from fedbucket.tables.fitness import assess
@@ -141,13 +140,13 @@ def _check_table(
     site = (
         open_site(settings, SiteAccess(own, folder, cache, holdout_key=key), task) if is_tried or task is None else None
     )
-    found = check_table(fitness, own, settings, site)
-    preflight = run_preflight(own, folder, settings, task, cache) if found["fits"] else None
-    found["preflight"] = asdict(preflight) if preflight else None
-    if preflight and preflight.outcome == "refused":
-        found["fits"] = False
-    *lines, verdict = describe_findings(found, own.data if in_bucket(own.data) else source)
-    return found, [*lines, *(preflight.describe() if preflight else ()), verdict]
+    findings = check_table(fitness, own, settings, site)
+    preflight = run_preflight(own, folder, settings, task, cache) if findings.fits else None
+    fits = findings.fits and not (preflight and preflight.outcome == "refused")
+    found = findings.to_json() | {"fits": fits, "preflight": preflight and preflight.to_json()}
+    shown = own.data if in_bucket(own.data) else source
+    *lines, _ = describe_findings(findings, shown)
+    return found, [*lines, *(preflight.describe() if preflight else ()), describe_verdict(fits, shown, settings.name)]
 
 
 def _check_task(
@@ -159,7 +158,7 @@ def _check_task(
     if preflight is None:
         raise SettingsError(settings.name, ["table: is missing: there is no agreed schema to check against"])
     fits = preflight.outcome == "passed"
-    found = {"client": own.id, "federation": settings.name, "fits": fits, "preflight": asdict(preflight)}
+    found = {"client": own.id, "federation": settings.name, "fits": fits, "preflight": preflight.to_json()}
     verdict = f"{own.id} {'is' if fits else 'is not'} ready for {settings.name}; nothing was sent"
     return found, [*preflight.describe(), verdict]
 

@@ -13,6 +13,8 @@ from fedbucket.commands.new_weights import WEIGHT_OPTIONS, check_weight_options,
 from fedbucket.commands.request_options import NAMED_MODELS, REQUEST_CLASSES, RequestOptions
 from fedbucket.commands.sections import SectionedCommand
 from fedbucket.commands.terminal import TABLE, plain_errors
+from fedbucket.consortium.preparation import FromFiles, prepare_study
+from fedbucket.consortium.study_plan import StudyRequest
 from fedbucket.exchange.settings.models import VALIDATION_EPSILON
 from fedbucket.learners.proposals.options import FittedModel
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
@@ -22,7 +24,6 @@ from fedbucket.scaffold import DEFAULT_SITES, MOST_SITES, new_federation
 from fedbucket.scaffold.deployed import deployed_federation
 from fedbucket.scaffold.protection import DEFAULT_EPSILON
 from fedbucket.scaffold.templates import DP_SGD, FULL_BATCH, TEMPLATES
-from fedbucket.scaffold.trial import write_federation
 from fedbucket.tables.progress import show_reading
 
 _FLAGS = {field: f"--{field}" for field in ("model", "target", "person", "include", "noun")}
@@ -158,9 +159,12 @@ def command(
                 target, person, include, not no_privacy, _split("--label", labels), _split("--unit", units), noun
             )
             request = choice.build_request(scope, _find_model)
-            epsilon = None if no_privacy else epsilon or request.default_epsilon
-            _, proposal = write_federation(path, [first, *others], request, scope, epsilon)
-            echo_lines(format_table_study(path / "federation.toml", request, proposal))
+            prepared = prepare_study(
+                FromFiles(path, [first, *others], epsilon), StudyRequest(analysis=request, scope=scope)
+            )
+            assert prepared.trial is not None, "files give a trial"
+            prepared.trial.write()
+            echo_lines(format_table_study(path / "federation.toml", request, prepared.trial.proposal, prepared))
         elif cards is not None:
             written = deployed_federation(path, cards)
             echo_lines([f"Created {written}", "next: review and edit it, then send it to the clients"])

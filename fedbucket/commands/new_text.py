@@ -7,14 +7,15 @@ from fedbucket.commands.brief import (
     describe_privacy,
     format_command,
     format_list,
+    format_notices,
     format_summary,
-    list_privacy_warnings,
     wrap,
 )
+from fedbucket.consortium.preparation import PreparedStudy
 from fedbucket.exchange.settings import FederationSettings, read_federation
 from fedbucket.exchange.settings.cohort import describe_criteria
-from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.proposals.request import ModelRequest
+from fedbucket.operations.study_notices import list_study_notices
 from fedbucket.scaffold.templates import DP_SGD, Kind
 from fedbucket.tables.proposal import FEWEST_PERSONS, Proposal
 from fedbucket.wording import count, some
@@ -23,14 +24,15 @@ _SHOWN = 6  # names in a line, and reasons for leaving out columns
 _KEYS = "each site's private key is beside its file in clients/"
 
 
-def format_table_study(file: Path, request: ModelRequest, proposal: Proposal) -> Iterator[str]:
+def format_table_study(file: Path, request: ModelRequest, proposal: Proposal, prepared: PreparedStudy) -> Iterator[str]:
     """Yield the output for the federation.toml that was proposed from tables."""
-    settings = read_federation(file)
-    headline, *notes = request.informed_by(proposal).describe(settings)
+    settings = prepared.settings
+    headline, *notes = request.describe(settings)
     yield from format_summary(f"Created {settings.name}: {headline}", _list_fields(settings, proposal))
     yield from format_list("Left out:", [*_describe_unused_columns(proposal), *_describe_unused_values(proposal)])
-    for line in [*notes, *_list_warnings(settings, proposal)]:
+    for line in filter(None, [*notes, prepared.precision]):
         yield from wrap(line)
+    yield from format_notices(prepared.notices)
     if proposal.table.learned and settings.guarantee is not None:
         yield from wrap(
             f"The ranges and categories in {file} come from these data. Before others see them, agree on public ones, "
@@ -54,6 +56,8 @@ def format_task_study(file: Path, template: Kind | None) -> Iterator[str]:
     }
     headline = f"Created {settings.name}: {settings.rounds} rounds of {_name_method(settings)} on synthetic data"
     yield from format_summary(headline, {name: value for name, value in fields.items() if value})
+    if settings.guarantee is not None:
+        yield from format_notices(list_study_notices(settings))
     if settings.guarantee is None and (template is None or template.private):
         yield "For differential privacy, create it with --epsilon 4."
     if template is not None and template.needs:
@@ -119,13 +123,3 @@ def _describe_unused_values(proposal: Proposal) -> Iterator[str]:
         yield f"the rows with {classes} as {target!r}: so few persons could be recognised by it"
     if proposal.unknown:
         yield f"{count(proposal.unknown, 'row')} without a value in {target!r}"
-
-
-def _list_warnings(settings: FederationSettings, proposal: Proposal) -> list[str]:
-    warnings = list(kind_of(settings).describe().warnings)
-    if settings.guarantee is not None and proposal.table.person and not settings.protects_persons:
-        warnings.append("with this model ε protects one row only; the default model protects a person")
-    remedy = "run `fedbucket check` on its client.toml"
-    warnings += [f"{client} has no usable row, and will add nothing: {remedy}" for client in proposal.without_rows]
-    warnings += [f"{name!r} {reason}" for name, reason in proposal.doubtful.items()]
-    return [*list_privacy_warnings(settings), *(f"warning: {warning}" for warning in warnings)]

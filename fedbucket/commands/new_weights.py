@@ -7,11 +7,13 @@ from string import ascii_lowercase
 import click
 
 from fedbucket.client.privacy.noise_level import describe_site_noise, list_noise_warnings
-from fedbucket.commands.brief import describe_privacy, echo_lines, format_command, format_summary, wrap
+from fedbucket.commands.brief import describe_privacy, echo_lines, format_command, format_notices, format_summary
 from fedbucket.commands.terminal import FILE, plain_errors
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.settings.external import INITIAL_WEIGHTS
 from fedbucket.exchange.weights import layout
+from fedbucket.operations.study_notices import list_study_notices
 from fedbucket.scaffold import DEFAULT_SITES
 from fedbucket.scaffold.external import DEFAULT_CLIP_NORM, DEFAULT_ROUNDS, ExternalRequest, write_external_federation
 from fedbucket.wording import count, some
@@ -98,9 +100,10 @@ def _describe(path: Path, settings: FederationSettings) -> Iterator[str]:
         f"Created {settings.name}: {count(settings.rounds, 'round')} of your own training", fields
     )
     if settings.guarantee is not None:
-        warnings = [describe_site_noise(settings, dimension), *list_noise_warnings(settings, dimension)]
+        notices = [Notice("excess-noise", describe_site_noise(settings, dimension))]
+        notices += [*list_noise_warnings(settings, dimension), *list_study_notices(settings)]
         if any(name.endswith(("running_var", "moving_variance")) for name in weights):
-            warnings.append("Noise can make the variances of batch normalisation negative. Use group normalisation.")
-        for warning in warnings:
-            yield from wrap(f"warning: {warning}")
+            negative = "Noise can make the variances of batch normalisation negative."
+            notices.append(Notice("excess-noise", negative, remedy="Use group normalisation."))
+        yield from format_notices(notices)
     yield from format_command("next: ", ["fedbucket", "emulate", str(path / "federation.toml")])

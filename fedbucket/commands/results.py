@@ -20,7 +20,7 @@ from fedbucket.runs.journal import read_rounds
 from fedbucket.wording import DASH, count, duration, gained, metric, model_label
 
 MOST_LINES = 15
-"""How many lines end a run, besides its warnings."""
+"""How many lines end a run, besides its warnings. Only the table gives way to this limit."""
 _MOST_TABLE_LINES = 7
 _MODELS = ("federated", "alone", "pooled", "constant")
 _WIDEST = 3  # metrics side by side
@@ -39,14 +39,11 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
     if verbose:
         methods = ["", "Methods", *wrap_line(" ".join(result.methods))]
         return "\n".join([*head, *describe_result(result, with_details=True), *methods, "", *foot])
-    answer = wrap_line(str(result.answer)) if result.answer else []
-    room = MOST_LINES - len(head) - len(answer) - len(foot) - 2
+    answer = [line for text in (result.answer, *result.context) if text for line in wrap_line(str(text))]
+    notes = sum(notice.severity == "note" for notice in result.notices)
+    room = MOST_LINES - len(head) - len(answer) - notes - len(foot) - 2
     main_table = next(result.list_tables(), None) if result.answer else None
     rows = abridge_table(main_table, min(room, _MOST_TABLE_LINES)) if main_table else []
-    for sentence in result.context:
-        if len(lines := wrap_line(sentence)) <= room - len(rows):
-            answer += lines
-            room -= len(lines)
     return "\n".join([*head, *answer, *list_warnings(result), *([""] if rows else []), *rows, "", *foot])
 
 

@@ -1,6 +1,7 @@
 """`fedbucket start`."""
 
 import math
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,30 +19,23 @@ from fedbucket.commands.start_text import (
     format_next_steps,
     format_proposal,
     list_requirement_warnings,
-    list_warnings,
 )
 from fedbucket.commands.terminal import FILE, INIT_HELP, TASK, is_interactive, plain_errors
 from fedbucket.consortium import proposing
-from fedbucket.consortium.derivation import Derivation, derive_study, read_final_model
+from fedbucket.consortium.derivation import read_final_model
 from fedbucket.consortium.liveness_text import (
     ask_to_propose,
-    list_liveness_warnings,
-    list_side_effect_warnings,
-    list_unable_to_decline,
 )
 from fedbucket.consortium.membership import find_consortium
-from fedbucket.consortium.study_plan import StudyRequest, plan_first_study
+from fedbucket.consortium.preparation import FromDraft, FromSettings, FromStudy, PreparedStudy, prepare_study
+from fedbucket.consortium.study_plan import StudyRequest
 from fedbucket.exchange import keys
-from fedbucket.exchange.errors import FedbucketError
-from fedbucket.exchange.liveness import Liveness, read_liveness
-from fedbucket.exchange.offers import read_offers
-from fedbucket.exchange.settings import FederationSettings, read_federation, read_toml
-from fedbucket.exchange.stores import Store, open_store
+from fedbucket.exchange.errors import FedbucketError, RequestError
+from fedbucket.exchange.settings import read_toml
+from fedbucket.exchange.stores import open_store
 from fedbucket.exchange.task_files import read_task_files
 from fedbucket.learners.built_in import BUILT_IN
-from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.proposals.request import Scope
-from fedbucket.operations import start as starting
 
 _NO_MODEL = (
     "pass --task for its initial weights, --init for given weights, or both to check the weights against the task. "
@@ -139,6 +133,9 @@ def command(
         earlier, model = choice.earlier_study
         name = name or f"{earlier.rpartition('.')[2]}-{model}"
         purpose = purpose or choice.request_class.suggest_purpose(earlier)
+    request = StudyRequest(
+        name, purpose, {}, without, including, masked, table=label, event_rate=event_rate, task=task, init=init
+    )
     with plain_errors(), choice.naming_flags():
         draft = read_toml(federation) if federation else {}
         if purpose is None and consortium is None and earlier is None and "study" not in draft:
@@ -146,67 +143,53 @@ def command(
             if name or changed or without or including or allow_weaker or is_chosen:
                 raise click.UsageError("these options apply only to a consortium's study: add --purpose")
             assert federation is not None, "checked above"
-            settings = read_federation(federation)
-            weights = _model(settings, task, init or _find_init(settings, federation))
-            _publish(parent, settings, weights, task, yes, verbose, event_rate)
-            echo_lines([*format_digests(settings, None, None), *format_next_steps(settings, parent)])
-            return
-        store = open_store(parent)
-        members = find_consortium(store, consortium or keys.consortium_of(earlier or name or str(draft.get("name"))))
-        find_model = partial(read_final_model, store, members)
-        analysis = None if choice.is_default else choice.build_request(Scope(), find_model)
-        files = read_task_files(task) if task and task not in BUILT_IN.values() else None
-        changes, digest = dict(map(parse_change, changed)), files.sha256 if files else None
-        request = StudyRequest(name, purpose, changes, without, including, masked, digest, analysis, table=label)
-        if earlier is None:
-            offers = read_offers(store, members) if request.choose_table(draft) else []
-            base, plan = None, plan_first_study(draft, str(federation), members, request, offers)
+            members = None
+            prepared = _prepare(FromSettings(federation), request)
         else:
-            derived = derive_study(store, members, earlier, request)
-            base, plan = derived.earlier, derived.plan
-        echo_lines(line for note in plan.notes for line in wrap(f"note: {note}"))
-        if earlier is not None:
-            _show_changes(derived, allow_weaker)
-        settings, init = plan.settings, init or _find_init(plan.settings, federation)
-        pinned = analysis.files.get(kind_of(settings).init_file or "") if analysis else None
-        model_0 = _study_model(store, settings, base, task, init, pinned)
-        _publish(parent, settings, model_0, task, yes, verbose, event_rate)
-        echo_lines([*format_digests(settings, members, files), *format_next_steps(settings, parent)])
+            store = open_store(parent)
+            members = find_consortium(
+                store, consortium or keys.consortium_of(earlier or name or str(draft.get("name")))
+            )
+            find_model = partial(read_final_model, store, members)
+            analysis = None if choice.is_default else choice.build_request(Scope(), find_model)
+            basis = (
+                FromDraft(store, members, draft, federation) if earlier is None else FromStudy(store, members, earlier)
+            )
+            prepared = _prepare(basis, replace(request, analysis=analysis, changes=dict(map(parse_change, changed))))
+        _show_choices(prepared)
+        prepared.check_protection(allow_weaker)
+        _publish(parent, prepared, yes, verbose)
+        files = read_task_files(task) if members and task and task not in BUILT_IN.values() else None
+        echo_lines([*format_digests(prepared.settings, members, files), *format_next_steps(prepared.settings, parent)])
 
 
-def _show_changes(derived: Derivation, allow_weaker: bool) -> None:
-    """Print what differs from the earlier study; raises FedbucketError for weaker protection, unless it is allowed."""
-    echo_lines(format_list(f"Changes from {derived.earlier.name}:", [*map(str, derived.changes)] or ["none"]))
-    warning = derived.check_protection(allow_weaker)
-    if warning is not None:
-        heading, *weakenings = warning.split("\n  ")
-        click.echo("\n".join(format_list(f"warning: {heading}", weakenings)), err=True)
+def _prepare(basis: FromSettings | FromDraft | FromStudy, request: StudyRequest) -> PreparedStudy:
+    try:
+        return prepare_study(basis, request).with_notices(list_requirement_warnings(request.task))
+    except RequestError as error:
+        if error.field != "task":
+            raise
+        raise click.UsageError(_NO_MODEL if "init" in error.related else f"--task: {error.problem}") from error
 
 
-def _publish(
-    parent: str,
-    settings: FederationSettings,
-    model: bytes,
-    task: Path | None,
-    yes: bool,
-    verbose: bool,
-    event_rate: float | None,
-) -> None:
+def _show_choices(prepared: PreparedStudy) -> None:
+    """Print what was chosen for the coordinator, and what differs from the earlier study."""
+    echo_lines(line for note in prepared.notes for line in wrap(f"note: {note}"))
+    derived = prepared.derivation
+    if derived is not None:
+        echo_lines(format_list(f"Changes from {derived.earlier.name}:", [*map(str, derived.changes)] or ["none"]))
+
+
+def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> None:
     """Show what becomes public, and publish it. A person who is asked first sees the summary before the question."""
-    conflicts = list_requirement_warnings(task)
-    warnings = [*list_warnings(settings, model, event_rate), *conflicts]
-    facts = proposing.list_facts_to_confirm(settings)
-    liveness, doubts, unable = _check_parties(parent, settings, model)
-    summarize = partial(
-        format_proposal, settings=settings, warnings=[*warnings, *doubts], liveness=liveness, event_rate=event_rate
-    )
-    echo_lines(format_disclosures(settings, facts))
+    settings, model, unable = prepared.settings, prepared.model, list(prepared.unable)
+    echo_lines(format_disclosures(settings, proposing.list_facts_to_confirm(settings)))
     if verbose:
         echo_lines(format_details(settings, model))
     verb, done = ("start", "Started") if settings.study is None else ("propose", "Proposed")
-    asks = not yes and bool(unable or (is_interactive() and (facts or conflicts or doubts)))
+    asks = not yes and bool(unable or (is_interactive() and prepared.needs_confirmation))
     if asks:
-        echo_lines(["", *summarize(f"About to {verb}")])
+        echo_lines(["", *format_proposal(f"About to {verb}", prepared)])
         question = ask_to_propose(unable) if unable else "Publish this?"
         if not is_interactive():
             raise FedbucketError(f"nothing was published. {question} Confirm with --yes")
@@ -215,53 +198,4 @@ def _publish(
     published = proposing.publish(store, settings, model)
     if verbose:
         echo_lines(f"{store.url}/{key}" for key in published)
-    echo_lines(["", f"{done} {settings.name}"] if asks else ["", *summarize(done)])
-
-
-def _check_parties(
-    parent: str, settings: FederationSettings, model: bytes
-) -> tuple[Liveness | None, list[str], list[str]]:
-    """Return the state of a study's parties, warnings about them, and the members that could not even decline it."""
-    if settings.study is None:
-        return None, [], []
-    store = open_store(parent)
-    liveness = read_liveness(store, settings, starting.find_required_version(settings, model))
-    warnings = [*list_liveness_warnings(liveness), *list_side_effect_warnings(store, settings, liveness)]
-    return liveness, warnings, list_unable_to_decline(store, settings, liveness)
-
-
-def _find_init(settings: FederationSettings, federation: Path | None) -> Path | None:
-    return kind_of(settings).find_init(federation.parent) if federation else None
-
-
-def _model(settings: FederationSettings, task: Path | None, init: Path | None) -> bytes:
-    if task is not None and settings.is_external:
-        raise click.UsageError('--task: with trainer = "external", the clients run their own code: leave it out')
-    if task is not None or settings.is_external or not kind_of(settings).has_model:
-        return starting.first_model(task, settings, init)
-    if init is None:
-        raise click.UsageError(_NO_MODEL)
-    model = starting.given_model(init, settings)
-    echo_lines(wrap(f"warning: {init} was not checked against a task: pass --task to check that clients can train it"))
-    return model
-
-
-def _study_model(
-    store: Store,
-    settings: FederationSettings,
-    base: FederationSettings | None,
-    task: Path | None,
-    init: Path | None,
-    pinned: bytes | None,
-) -> bytes:
-    """Return a study's initial model. That of an earlier study is reused where nothing that shapes it has changed."""
-    assert settings.study is not None, "the plan has the section"
-    is_custom = settings.study.task_sha256 is not None
-    if is_custom and task in BUILT_IN.values():
-        raise click.UsageError("--task: these settings name a custom task; start from a federation.toml without it")
-    is_carried = base is not None and bool(kind_of(settings).init_file)
-    if init is None and (task is None or is_carried):
-        if (model := proposing.default_model(store, settings, base, pinned)) is None:
-            raise click.UsageError("--task is missing: the study's task module computes its initial weights")
-        return model
-    return _model(settings, task, init)
+    echo_lines(["", f"{done} {settings.name}"] if asks else ["", *format_proposal(done, prepared)])

@@ -10,18 +10,18 @@ from fedbucket.commands.brief import (
     describe_privacy,
     format_command,
     format_list,
+    format_notices,
     format_summary,
-    list_privacy_warnings,
     wrap,
 )
 from fedbucket.consortium.liveness_text import describe_last_seen
+from fedbucket.consortium.preparation import PreparedStudy
 from fedbucket.exchange.consortium import Members
-from fedbucket.exchange.liveness import Liveness
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.statement import list_subjects, privacy_statement
 from fedbucket.exchange.task_files import TaskFiles
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.sums.plans import forecast_study, warn_of_superseded
 from fedbucket.operations import start as starting
 from fedbucket.wording import some
 
@@ -32,8 +32,7 @@ def format_disclosures(settings: FederationSettings, facts: Sequence[str]) -> It
     """Yield what becomes public, and what ε does not cover."""
     uncovered = ", and ε does not cover it" if settings.guarantee else ""
     yield from format_list(f"Every party will see the following{uncovered}:", facts)
-    disclosures = [each for each in kind_of(settings).describe().disclosures if not _is_warning(each)]
-    yield from format_list("What the study shares:", disclosures)
+    yield from format_list("What the study shares:", kind_of(settings).describe().disclosures)
     outside = privacy_statement(settings).outside
     if outside:
         yield from wrap(f"Not covered by ε: {list_subjects(dict(outside))}.")
@@ -46,49 +45,34 @@ def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
     )
     noise = starting.describe_noise_level(settings, model)
     if noise:
-        yield from wrap(noise.splitlines()[0])  # any further lines are among the warnings
+        yield from wrap(noise)
     yield from wrap(starting.describe_absences(settings))
 
 
-def list_warnings(settings: FederationSettings, model: bytes, event_rate: float | None = None) -> list[str]:
-    """Return the warnings, each once; raises as `describe_noise_level` does for settings that cannot work."""
-    description = kind_of(settings).describe()
-    forecasts = starting.list_forecasts(settings, model, event_rate)
-    forecasts = [each for each in forecasts if each not in description.disclosures]
-    texts = [*description.warnings, *filter(_is_warning, description.disclosures), *forecasts]
-    texts += warn_of_superseded(settings)
-    bare = dict.fromkeys(text.partition(": ")[2] if _is_warning(text) else text for text in texts)
-    return [*list_privacy_warnings(settings), *(f"warning: {text}" for text in bare)]
-
-
-def list_requirement_warnings(task: Path | None) -> list[str]:
+def list_requirement_warnings(task: Path | None) -> list[Notice]:
     """Return a warning for each of a task's requirements that a member's cloud functions could not install."""
     if task is None or not list_requirements([task]):
         return []
     conflicts = find_task_conflicts(task, choose_variant([task]))
-    return [f"warning: members cannot run this task in cloud functions: {conflict}" for conflict in conflicts]
+    return [
+        Notice("task-requirements", f"The members cannot run this task in cloud functions: {conflict}")
+        for conflict in conflicts
+    ]
 
 
-def format_proposal(
-    verb: str,
-    settings: FederationSettings,
-    warnings: Sequence[str],
-    liveness: Liveness | None = None,
-    event_rate: float | None = None,
-) -> Iterator[str]:
-    """Yield what the study is, who takes part, its privacy and the warnings."""
+def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
+    """Yield what the study is, who takes part, its privacy and the notices."""
+    settings, liveness = prepared.settings, prepared.liveness
     role = "Clients" if settings.study is None else "Members"
     table = f", each with its table {settings.study.table!r}" if settings.study and settings.study.table else ""
     fields = {role: f"{some(settings.roster)}{table}; {_describe_quorum(settings)}"}
     if liveness is not None:
         fields["Last seen"] = textwrap.shorten(describe_last_seen(liveness), _LAST_SEEN, placeholder=" …")
     fields["Privacy"] = describe_privacy(settings)
-    precision = forecast_study(settings, event_rate).precision
-    if precision:
-        fields["Precision"] = precision
+    if prepared.precision:
+        fields["Precision"] = prepared.precision
     yield from format_summary(f"{verb} {settings.name}: {kind_of(settings).describe().model}", fields)
-    for warning in warnings:
-        yield from wrap(warning)
+    yield from format_notices(prepared.notices)
 
 
 def format_digests(settings: FederationSettings, members: Members | None, task: TaskFiles | None) -> Iterator[str]:
@@ -121,7 +105,3 @@ def _describe_quorum(settings: FederationSettings) -> str:
     else:
         needed, verb = settings.needed_to_start, "approve"
     return f"{'all' if needed == len(settings.client) else needed} must {verb}"
-
-
-def _is_warning(sentence: str) -> bool:
-    return sentence.lower().startswith("warning: ")

@@ -91,7 +91,15 @@ def _table(studies: Sequence[Study]) -> Iterator[str]:
         rounds = f"{study.round}/{study.rounds}" if study.rounds else "-"
         table = study.table and f"table {study.table}"
         notes = filter(
-            None, [table, study.result, study.table_warning, study.budget_warning, *describe_rejections(study.rejected)]
+            None,
+            [
+                table,
+                study.result,
+                study.terms_warning,
+                study.table_warning,
+                study.budget_warning,
+                *describe_rejections(study.rejected),
+            ],
         )
         result = visible(" ".join("; ".join(notes).split()))
         row = f"{study.federation:<{width}}  {study.state:<11}  {rounds:<9}  {study.decision or '':<{room}}{result}"

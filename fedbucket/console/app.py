@@ -46,6 +46,7 @@ def create_app(source: str, guard: Guard) -> Flask:
     app.jinja_env.globals.update(csrf_token=guard.csrf_token, is_member=party.is_member, home=f"{guard.prefix}/")
     app.jinja_env.filters.update(name_controls=name_controls, day=format_day, sentence=sentence, full_stop=full_stop)
     app.jinja_env.globals.update({each.__name__: each for each in _FORMATS})
+    app.jinja_env.globals.update(name_controls=name_controls)
     guard.protect(app)
     app.before_request(check_study_name)
     own = [member.pages, scoring.pages] if party.is_member else [coordinator.pages, new_study.pages]

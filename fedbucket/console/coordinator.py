@@ -6,13 +6,11 @@ from flask import Blueprint, abort, request, url_for
 
 from fedbucket.console import proposals
 from fedbucket.console.pages import current_party, read_field, render, render_notice
-from fedbucket.console.proposals import Proposal
 from fedbucket.console.study_rows import list_rows, read_order
 from fedbucket.console.surveys import survey_bucket
-from fedbucket.consortium import proposing
 from fedbucket.consortium.changes import parse_value
-from fedbucket.consortium.derivation import Derivation, derive_study
 from fedbucket.consortium.membership import find_consortium
+from fedbucket.consortium.preparation import FromStudy, prepare_study
 from fedbucket.consortium.stopping import ask_to_stop, describe_ending, stop_federation
 from fedbucket.consortium.study_plan import StudyRequest
 from fedbucket.exchange.consortium import Members
@@ -58,10 +56,11 @@ def derive(name: str) -> str | tuple[str, int]:
     if request.method != "POST" or read_field("edit"):
         return render("derive.html", **form, error=None)
     try:
-        derived = derive_study(store, members, name, _read_request(members))
+        prepared = prepare_study(FromStudy(store, members, name), _read_request(members))
+        changes = prepared.derivation.changes if prepared.derivation else None
         addresses = url_for("coordinator.propose", name=name), url_for("coordinator.derive", name=name)
         fields = list(request.form.items(multi=True))
-        return proposals.render_preview(_complete(store, derived), addresses, fields, derived.changes)
+        return proposals.render_preview(store, prepared, addresses, fields, changes)
     except StoreError:
         raise
     except (FedbucketError, ValueError) as error:
@@ -73,7 +72,7 @@ def propose(name: str) -> str:
     """Publish the derived study that was shown."""
     store, members = _open_consortium(name)
     with current_party().changing:
-        return proposals.publish_shown(_complete(store, derive_study(store, members, name, _read_request(members))))
+        return proposals.publish_shown(store, prepare_study(FromStudy(store, members, name), _read_request(members)))
 
 
 def _open_consortium(name: str) -> tuple[Store, Members]:
@@ -101,9 +100,3 @@ def _refuse_overridden_fields(changes: dict[str, Any]) -> None:
         typed = read_field(field)
         if typed and path in given and given[path] not in (typed, parse_value(typed)):
             raise RequestError("other_settings", f"{path} is given twice, as {typed} and as {given[path]}")
-
-
-def _complete(store: Store, derived: Derivation) -> Proposal:
-    if (model := proposing.default_model(store, derived.plan.settings, derived.earlier)) is None:
-        raise FedbucketError("this change needs the study's task module: use `fedbucket start --from … --task`")
-    return Proposal(store, derived.plan, model, derived.earlier)

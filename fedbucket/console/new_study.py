@@ -10,23 +10,21 @@ from werkzeug.datastructures import MultiDict
 
 from fedbucket.console import proposals, study_form, study_source
 from fedbucket.console.pages import current_party, read_field, render
-from fedbucket.console.proposals import Proposal
 from fedbucket.console.study import explain_no_scoring
 from fedbucket.console.study_form import StudyForm
 from fedbucket.console.study_source import Source
 from fedbucket.consortium.derivation import read_final_model, read_study
 from fedbucket.consortium.membership import find_consortium, list_consortiums
 from fedbucket.consortium.overview import StudyDetails
-from fedbucket.consortium.study_plan import StudyRequest, plan_first_study
+from fedbucket.consortium.preparation import FromDraft, PreparedStudy, prepare_study
+from fedbucket.consortium.study_plan import StudyRequest
 from fedbucket.exchange.consortium import Members, list_studies
 from fedbucket.exchange.errors import FedbucketError, RequestError, SettingsError, StoreError
 from fedbucket.exchange.keys import study_name
 from fedbucket.exchange.offers import Offer, read_offers, select_offers
 from fedbucket.exchange.settings import Table, check_identifier
 from fedbucket.exchange.stores import Store, open_store
-from fedbucket.learners.kinds import kind_of
-from fedbucket.operations.start import first_model_with
-from fedbucket.scaffold.protection import FEWEST_MASKED
+from fedbucket.learners.proposals.defaults import can_mask
 from fedbucket.wording import series
 
 pages = Blueprint("new_study", __name__)
@@ -76,10 +74,10 @@ def check() -> str | tuple[str, int]:
         name = read_field("new_name") or _suggest_name(consortium)
         fields = [(key, value) for key, value in request.form.items(multi=True) if key != "new_name"]
         return proposals.render_preview(
-            _plan(consortium, source, name),
+            consortium.store,
+            _prepare(consortium, source, name),
             (url_for("new_study.propose"), url_for("new_study.check")),
             [*fields, ("chosen_name", name), ("new_name", read_field("new_name"))],
-            event_rate=StudyForm(request.form, source).event_rate,
         )
     except StoreError:
         raise
@@ -95,7 +93,7 @@ def propose() -> str:
     consortium = _open_consortium()
     source = _read_source(consortium) or abort(400, "Start again from New study.")
     with current_party().changing:
-        return proposals.publish_shown(_plan(consortium, source, read_field("chosen_name")))
+        return proposals.publish_shown(consortium.store, _prepare(consortium, source, read_field("chosen_name")))
 
 
 def _open_consortium() -> _Consortium:
@@ -139,8 +137,8 @@ def _suggest_name(consortium: _Consortium) -> str:
     return next(name for name in names if study_name(prefix, name) not in taken)
 
 
-def _plan(consortium: _Consortium, source: Source, name: str) -> Proposal:
-    """Return the study that the posted form asks for, by the code of `fedbucket start`; raises FedbucketError."""
+def _prepare(consortium: _Consortium, source: Source, name: str) -> PreparedStudy:
+    """Return the study that the posted form asks for; raises FedbucketError."""
     store, members = consortium.store, consortium.members
     form = StudyForm(request.form, source, _read_validated(consortium))
     analysis = form.read_analysis(partial(read_final_model, store, members))
@@ -150,14 +148,13 @@ def _plan(consortium: _Consortium, source: Source, name: str) -> Proposal:
         _read_purpose(),
         {"privacy": form.read_privacy(), **_keep_sizes(source, members, included), **_read_other_settings()},
         without=[client for client in members.signing_keys if client not in included],
-        masked=False if form.is_per_site or len(included) < FEWEST_MASKED else None,
+        masked=None if can_mask(len(included), form.is_per_site) else False,
         analysis=analysis,
+        event_rate=form.event_rate,
         scope=form.read_scope(),
         table=_read_table(consortium, included),
     )
-    plan = plan_first_study(form.narrow_draft(), "the new study", members, asked, consortium.offers)
-    carried = analysis.files.get(kind_of(plan.settings).init_file or "")
-    return Proposal(store, plan, first_model_with(plan.settings, carried), source.earlier)
+    return prepare_study(FromDraft(store, members, form.narrow_draft(), earlier=source.earlier), asked)
 
 
 def _read_validated(consortium: _Consortium) -> Table | None:

@@ -1,7 +1,6 @@
 """What the coordinator's forms share: their other settings, their errors, the preview, and publishing."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from flask import request
@@ -10,26 +9,19 @@ from fedbucket.console.pages import current_party, read_field, render, render_no
 from fedbucket.console.surveys import survey_bucket
 from fedbucket.consortium import proposing
 from fedbucket.consortium.changes import Change, parse_value
-from fedbucket.consortium.derivation import Derivation
 from fedbucket.consortium.liveness_text import (
     ask_to_propose,
-    list_liveness_warnings,
-    list_side_effect_warnings,
-    list_unable_to_decline,
 )
 from fedbucket.consortium.overview import StudyDetails
+from fedbucket.consortium.preparation import PreparedStudy
 from fedbucket.consortium.review_summary import summarize_study
 from fedbucket.consortium.spending import TableSpending, sum_spending
-from fedbucket.consortium.study_plan import StudyPlan
 from fedbucket.consortium.study_text import describe_study
 from fedbucket.exchange.consortium import list_studies
 from fedbucket.exchange.errors import ConsentRefused, RequestError, SettingsError
 from fedbucket.exchange.keys import consortium_of
-from fedbucket.exchange.liveness import Liveness, read_liveness
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import Store
-from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.sums.plans import forecast_study
 from fedbucket.operations import start as starting
 
 _LABELS = {
@@ -52,31 +44,6 @@ _LABELS = {
     "time": "Follow-up time",
     "upload": "Invitation or draft",
 }
-
-
-@dataclass(frozen=True)
-class Proposal:
-    """A study that is ready to be published.
-
-    Attributes:
-        model: its initial model.
-        earlier: the study whose protection it is compared with.
-    """
-
-    store: Store
-    plan: StudyPlan
-    model: bytes
-    earlier: FederationSettings | None
-
-    def check_protection(self, allow_weaker: bool) -> str | None:
-        """Return or raise what `Derivation.check_protection` does."""
-        return Derivation(self.earlier, self.plan).check_protection(allow_weaker) if self.earlier else None
-
-    def read_parties(self) -> tuple[Liveness, list[str]]:
-        """Return the state of its parties, and the members that could not even decline it."""
-        settings = self.plan.settings
-        liveness = read_liveness(self.store, settings, starting.find_required_version(settings, self.model))
-        return liveness, list_unable_to_decline(self.store, settings, liveness)
 
 
 def describe_mistake(error: Exception) -> str:
@@ -116,66 +83,50 @@ def list_consortium_studies(consortium: str) -> list[StudyDetails]:
 
 
 def render_preview(
-    proposal: Proposal,
+    store: Store,
+    prepared: PreparedStudy,
     addresses: tuple[str, str],
     fields: Sequence[tuple[str, str]],
     changes: Sequence[Change] | None = None,
-    event_rate: float | None = None,
 ) -> str:
     """Return the study as its members will see it, with its forecasts; raises if it could not be published.
 
     Args:
         addresses: where to post the `fields` to publish the study, and to edit it.
-        event_rate: the expected share of rows with the outcome.
     """
-    settings = proposal.plan.settings
+    settings = prepared.settings
     consortium = consortium_of(settings.name) or ""
-    if settings.name in list_studies(proposal.store, consortium):
+    if settings.name in list_studies(store, consortium):
         raise RequestError("name", f"{settings.name} exists already: choose another")
     if problem := starting.describe_learned_columns(settings):
         raise SettingsError(settings.name, [problem])
-    liveness, unable = proposal.read_parties()
-    doubts = [*list_liveness_warnings(liveness), *list_side_effect_warnings(proposal.store, settings, liveness)]
     return render(
         "proposal.html",
         settings=settings,
-        summary=summarize_study(settings),
+        summary=summarize_study(settings, prepared.notices),
         sections=describe_study(settings, brief=False),
         changes=changes,
-        notes=[*proposal.plan.notes, starting.describe_absences(settings)],
-        forecasts=_list_forecasts(proposal, event_rate),
+        notes=[*prepared.notes, starting.describe_absences(settings)],
+        precision=prepared.precision,
         spending=_add_to_spending(settings, list_consortium_studies(consortium)),
-        weaker=proposal.check_protection(allow_weaker=True),
-        parties=[warning.removeprefix("warning: ") for warning in doubts],
-        unable=ask_to_propose(unable) if unable else None,
+        is_weaker=any(notice.code == "weaker-protection" for notice in prepared.notices),
+        unable=ask_to_propose(list(prepared.unable)) if prepared.unable else None,
         facts=proposing.list_facts_to_confirm(settings),
         addresses=addresses,
         fields=[(key, value.replace("\r\n", "\n")) for key, value in fields if key != "csrf"],
     )
 
 
-def publish_shown(proposal: Proposal) -> str:
+def publish_shown(store: Store, prepared: PreparedStudy) -> str:
     """Publish a study if it is the one that was shown, and all is confirmed. Publishing it again changes nothing."""
-    settings = proposal.plan.settings
+    settings = prepared.settings
     require_shown(settings.name, settings.sha256)
-    proposal.check_protection(allow_weaker=bool(read_field("allow_weaker")))
-    _, unable = proposal.read_parties()
-    if unable and not read_field("allow_old_members"):
-        raise ConsentRefused(f"Nothing was published. {ask_to_propose(unable)}")
-    proposing.publish(proposal.store, settings, proposal.model)
+    prepared.check_protection(allow_weaker=bool(read_field("allow_weaker")))
+    if prepared.unable and not read_field("allow_old_members"):
+        raise ConsentRefused(f"Nothing was published. {ask_to_propose(list(prepared.unable))}")
+    proposing.publish(store, settings, prepared.model)
     next_step = f"It starts when its members have approved it: {', '.join(settings.roster)}."
     return render_notice(f"{settings.name} is proposed", next_step, name=settings.name)
-
-
-def _list_forecasts(proposal: Proposal, event_rate: float | None) -> list[tuple[str, bool]]:
-    """Return what the study can be expected to find, each with whether it is a warning."""
-    settings = proposal.plan.settings
-    forecast = forecast_study(settings, event_rate)
-    said = {*forecast_study(settings).warnings, *kind_of(settings).describe().disclosures}
-    listed = (each.removeprefix("warning: ") for each in starting.list_forecasts(settings, proposal.model))
-    others = [text for text in listed if text not in said]
-    precision = [(forecast.precision, False)] if forecast.precision else []
-    return [*precision, *((warning, True) for warning in (*forecast.warnings, *others))]
 
 
 def _add_to_spending(settings: FederationSettings, studies: Sequence[StudyDetails]) -> TableSpending | None:

@@ -20,6 +20,7 @@ from fedbucket.console.study import explain_no_scoring
 from fedbucket.console.uploads import open_scratch_file
 from fedbucket.exchange.endings import DISCARDING, REASONS
 from fedbucket.exchange.errors import FedbucketError, TaskError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.public import final_reason, open_model, read_settings
 from fedbucket.exchange.settings import Category, FederationSettings, read_client
 from fedbucket.exchange.settings.cohort import describe_criteria
@@ -100,7 +101,7 @@ def _open_model(name: str) -> TableModel:
     model.require_fitted(name)
     model = model.at_site(read_client(party.client_file).id)
     early = _describe_early_end(store, settings)
-    return replace(model, warnings=(early, *model.warnings)) if early else model
+    return replace(model, notices=(Notice("unfinished", early), *model.notices)) if early else model
 
 
 def _describe_early_end(store: Store, settings: FederationSettings) -> str | None:

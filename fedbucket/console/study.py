@@ -20,6 +20,7 @@ from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.kinds import kind_of
+from fedbucket.operations.study_notices import list_study_notices
 from fedbucket.report.bucket import read_bucket
 from fedbucket.report.decisions import describe_standing
 from fedbucket.report.page import describe_page
@@ -107,7 +108,9 @@ def _read_progress(name: str) -> dict[str, Any]:
         "notes": [*list_notes(status), *describe_rejections(rejected), *_describe_progress(view)],
         "standings": {standing.client: describe_standing(standing) for standing in status.decisions},
         "answers": {answer.client: answer for answer in status.answers},
-        "sections": describe_study(settings, brief=True) if settings.study else {},
+        "sections": {"Warnings": list_study_notices(settings), **describe_study(settings, brief=True)}
+        if settings.study
+        else {},
         "has_results": bool(status.finished and status.round),
         "kind": name_kind(settings),
         "has_model": kind_of(settings).has_model,

@@ -21,6 +21,7 @@ from fedbucket.exchange.settings.cohort import Criterion
 from fedbucket.exchange.settings.models import MODELS
 from fedbucket.exchange.settings.validation import Score
 from fedbucket.learners.kinds import request_named
+from fedbucket.learners.proposals.defaults import MECHANISM, choose_epsilon, choose_unit, propose_privacy
 from fedbucket.learners.proposals.options import FindModel
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
@@ -56,7 +57,6 @@ SCORE, COLUMN = "a score", "a column"
 """The values of the field `validated` that name no study."""
 
 _SIGNS = {"at_least": ">=", "above": ">", "at_most": "<=", "below": "<"}
-_PRIVACY = {"mechanism": "ornstein-uhlenbeck", "delta": 1e-5, "clip_norm": 1.0}
 
 
 def fill_defaults(source: Source) -> MultiDict[str, str]:
@@ -80,10 +80,8 @@ def fill_defaults(source: Source) -> MultiDict[str, str]:
 
 def suggest_epsilon(source: Source, kind: str) -> float:
     """Return the default ε of a kind of study. A model takes that of the source, if that is a private model too."""
-    entry, own = MODELS[KINDS[kind].model], (source.draft.get("privacy") or {}).get("epsilon")
-    if own is None or entry.is_report or source.schema.entry.is_report:
-        return entry.default_epsilon
-    return float(own)
+    inherited = (source.draft.get("privacy") or {}).get("epsilon")
+    return choose_epsilon(KINDS[kind].model, source.schema.model, inherited)
 
 
 @dataclass(frozen=True)
@@ -128,8 +126,8 @@ class StudyForm:
         if epsilon is None:
             raise RequestError("epsilon", "is missing")
         privacy = self.source.draft.get("privacy") or {}
-        if privacy.get("mechanism") != _PRIVACY["mechanism"] or privacy.get("unit") == "client":
-            privacy = _PRIVACY | {"unit": "person" if self.source.schema.person else "example"}
+        if privacy.get("mechanism") != MECHANISM or privacy.get("unit") == "client":
+            return propose_privacy(epsilon, choose_unit(bool(self.source.schema.person), KINDS[self.kind].model))
         return privacy | {"epsilon": epsilon}
 
     def read_scope(self) -> Scope:

@@ -10,6 +10,7 @@ from fedbucket.aggregator.inspection import Status
 from fedbucket.consortium.overview import StudyDetails
 from fedbucket.consortium.review_summary import Line, name_kind, shorten
 from fedbucket.report.decisions import list_exceptions
+from fedbucket.report.text import mark_notices
 from fedbucket.results.study import Answer
 from fedbucket.wording import count, full_stop, sentence, some
 
@@ -128,8 +129,9 @@ def _find_answer(details: StudyDetails) -> Answer:
 def _list_notes(details: StudyDetails) -> Iterable[str | None]:
     study, status, findings = details.study, details.status, details.findings
     has_answer = findings is not None and findings.answer is not None
-    if findings is not None and has_answer and findings.warnings:
-        yield f"{count(len(findings.warnings), 'warning')} in the report"
+    if findings is not None and has_answer:
+        yield from mark_notices(findings.notices)
+    yield study.terms_warning
     if status is not None and (has_answer or not status.finished):  # otherwise the result has these
         yield "; ".join(list_exceptions(status.decisions, status.missing))
         yield status.outcome.warning if status.outcome else None

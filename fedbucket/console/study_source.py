@@ -15,8 +15,8 @@ from fedbucket.exchange.consortium import Members
 from fedbucket.exchange.errors import FedbucketError, RequestError
 from fedbucket.exchange.invitations import read_invitation
 from fedbucket.exchange.settings import FederationSettings, Table, read_federation, read_toml, validate
+from fedbucket.learners.proposals.defaults import DEADLINE
 
-_ROUND = {"deadline": "2h"}
 _NO_COLUMNS = "has no agreed columns: a study of a custom task is proposed with `fedbucket start`"
 
 
@@ -100,7 +100,7 @@ def _read_invited(path: Path, members: Members) -> dict[str, Any]:
     if invitation.id != members.id:
         raise FedbucketError(f"{path} is the invitation to another consortium than {members.consortium}")
     sections = invitation.model_dump(mode="json", include={"table", "privacy"})
-    return {"rounds": 1, "round": dict(_ROUND), **sections}
+    return {"rounds": 1, "round": {"deadline": DEADLINE}, **sections}
 
 
 def _read_draft(path: Path) -> dict[str, Any]:

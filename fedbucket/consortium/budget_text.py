@@ -3,10 +3,11 @@
 import math
 
 from fedbucket.client.ledger.shares import share_of_epsilon
+from fedbucket.exchange.promise import TotalEpsilon
 from fedbucket.exchange.settings import Budget, Guarantee
 from fedbucket.exchange.settings.model_entry import MODEL_EPSILON
 from fedbucket.exchange.settings.models import STATISTICS_EPSILON, VALIDATION_EPSILON
-from fedbucket.results.rounding import format_percent
+from fedbucket.results.rounding import format_percent, format_spent, round_epsilon
 from fedbucket.wording import short
 
 _TYPICAL = {"model": MODEL_EPSILON, "validation": VALIDATION_EPSILON, "baseline table": STATISTICS_EPSILON}
@@ -28,6 +29,12 @@ def format_epsilon(epsilon: float | str, terms: Budget | Guarantee) -> str:
     value = epsilon if isinstance(epsilon, str) else short(epsilon)
     replaced = " (replace-one)" if terms.adjacency == "replace-one" else ""
     return f"ε = {value} per {_UNITS[terms.unit]}{replaced}, δ = {short(terms.delta)}"
+
+
+def describe_total_epsilon(total: TotalEpsilon, guarantee: Guarantee) -> str:
+    """Return a study's cost with its unit and δ, and with the ε that remains without secure aggregation."""
+    text = format_epsilon(round_epsilon(total.epsilon), guarantee.model_copy(update={"delta": total.delta}))
+    return text if total.if_masks_fail is None else f"{text} (ε = {format_spent(total.if_masks_fail)} if masks fail)"
 
 
 def describe_typical_studies(budget: Budget, committed_share: float = 0.0) -> str:

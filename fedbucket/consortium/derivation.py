@@ -13,6 +13,7 @@ from fedbucket.exchange.documents import find
 from fedbucket.exchange.errors import FedbucketError, RunStopped, SettingsError
 from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu
 from fedbucket.exchange.masking.numbers import noises
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.offers import read_offers
 from fedbucket.exchange.promise import epsilon_if_masks_fail
 from fedbucket.exchange.public import read_settings
@@ -34,18 +35,25 @@ class Derivation:
         """What differs."""
         return describe_changes(self.earlier, self.plan.settings)
 
-    def check_protection(self, allow_weaker: bool) -> str | None:
-        """Return a warning if the protection is weaker and that is allowed; raises FedbucketError if it is not."""
+    @property
+    def weakening(self) -> Notice | None:
+        """How its protection is weaker; None if it is not."""
         settings = self.plan.settings
-        if not (weakenings := list_weakenings(self.earlier, settings)):
+        weakenings = list_weakenings(self.earlier, settings)
+        if not weakenings:
             return None
-        text = "\n  ".join([f"{settings.name} has weaker protection than {self.earlier.name}:", *weakenings])
-        if allow_weaker:
-            return text
-        remedies = _explain_shared_noise(self.earlier, settings)
-        raise FedbucketError(
-            "\n".join([text, *remedies, "Nothing was published. To propose it anyway, add --allow-weaker."])
+        return Notice(
+            "weaker-protection",
+            f"{settings.name} has weaker protection than {self.earlier.name}: {'; '.join(weakenings)}.",
         )
+
+    def check_protection(self, allow_weaker: bool) -> None:
+        """Raise FedbucketError if the protection is weaker, unless that is allowed."""
+        if self.weakening is not None and not allow_weaker:
+            lines = [str(self.weakening), *_explain_shared_noise(self.earlier, self.plan.settings)]
+            raise FedbucketError(
+                "\n".join([*lines, "Nothing was published. To propose it anyway, add --allow-weaker."])
+            )
 
 
 def read_study(store: Store, members: Members, study: str) -> FederationSettings:

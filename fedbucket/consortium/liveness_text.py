@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from fedbucket.exchange import keys
 from fedbucket.exchange.heartbeats import DAY, INTERVAL, Presence
 from fedbucket.exchange.liveness import Liveness, find_newer_study, list_unseen_left_out
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.versions import FIRST_VERSION, is_older
@@ -28,7 +29,7 @@ def list_unable_to_decline(store: Store, settings: FederationSettings, liveness:
     return [client for client, inbox in inboxes.items() if inbox or _has_answered(store, consortium, client)]
 
 
-def list_side_effect_warnings(store: Store, settings: FederationSettings, liveness: Liveness) -> list[str]:
+def list_side_effect_warnings(store: Store, settings: FederationSettings, liveness: Liveness) -> list[Notice]:
     """Return a warning if one study may stop a member from deciding on others.
 
     Version 0.2.0 can approve nothing once its consortium has a study that it cannot read, whoever takes part in that.
@@ -44,11 +45,8 @@ def list_side_effect_warnings(store: Store, settings: FederationSettings, livene
         reason = f"{newer} needs a later version"
     if not unknown:
         return []
-    warning = (
-        f"warning: the version of {series(unknown)} is unknown. A member that runs {FIRST_VERSION} must upgrade before "
-        f"it can approve any study here, because {reason}"
-    )
-    return [warning]
+    detail = f"A member that runs {FIRST_VERSION} must upgrade before it can approve any study here, because {reason}."
+    return [Notice("old-party", f"The version of {series(unknown)} is unknown.", detail)]
 
 
 def describe_last_seen(liveness: Liveness) -> str:
@@ -90,29 +88,29 @@ def format_presences(liveness: Liveness) -> Iterator[str]:
     yield from (f"  {name:<{width}}  {text}" for name, text in texts.items())
 
 
-def list_liveness_warnings(liveness: Liveness, is_waiting: bool = True) -> list[str]:
+def list_liveness_warnings(liveness: Liveness, is_waiting: bool = True) -> list[Notice]:
     """Return a warning for the parties that are too old, may be too old, or are silent. All of them are named.
 
     Args:
         is_waiting: whether the study has not opened yet.
     """
     parties = [*liveness.members.items(), ("the parent", liveness.parent)]
-    needs = f"the study needs fedbucket {liveness.required_version}"
+    needs = f"The study needs fedbucket {liveness.required_version}"
     outdated = [f"{name} ({party.version})" for name, party in parties if liveness.is_too_old(party)]
     unknown = [name for name, party in parties if liveness.may_be_too_old(party)]
     silent = [f"{name} (last seen {describe_age(party)})" for name, party in parties if party.is_silent]
-    warnings = []
+    notices = []
     if outdated:
-        warnings.append(f"{needs}. Too old, and must upgrade first: {series(outdated)}")
+        notices.append(Notice("old-party", f"{needs}.", f"Too old, and must upgrade first: {series(outdated)}."))
     if unknown:
-        warnings.append(
-            f"{needs}, and the version of {series(unknown)} is unknown. A party that has sent no sign of life has not "
-            f"started yet, or runs {FIRST_VERSION} and must upgrade"
-        )
+        detail = f"A party that has sent no sign of life has not started yet, or runs {FIRST_VERSION} and must upgrade."
+        notices.append(Notice("old-party", f"{needs}, and the version of {series(unknown)} is unknown.", detail))
     if silent:
-        consequence = " The study does not open while a member that it needs is silent." if is_waiting else ""
-        warnings.append(f"no sign of life for over a day from {series(silent)}.{consequence}")
-    return [f"warning: {warning}" for warning in warnings]
+        detail = "The study does not open while a member that it needs is silent." if is_waiting else ""
+        notices.append(
+            Notice("silent-party", f"There is no sign of life for over a day from {series(silent)}.", detail)
+        )
+    return notices
 
 
 def ask_to_propose(unable: Sequence[str]) -> str:

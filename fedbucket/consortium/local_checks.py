@@ -1,10 +1,11 @@
 """Whether a member can run a study: its task and its data. A person sees the result, and nothing is sent."""
 
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Literal
+from typing import Any, Literal
 
 from fedbucket.client.data import client_source
 from fedbucket.client.holdout_key import preview_holdout_key
@@ -14,19 +15,22 @@ from fedbucket.client.studies.tasks import find_task, installed_here, list_task_
 from fedbucket.client.table_choice import find_table_name
 from fedbucket.deployment.sites import open_site
 from fedbucket.exchange.errors import ConsentRefused, FedbucketError, StoreError
+from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table
+from fedbucket.exchange.statement import NOT_NOISED
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.site import SiteAccess
-from fedbucket.learners.sums.table_sums import NO_USABLE_ROWS
 from fedbucket.operations.preflight import Outcome, Preflight, run_preflight
-from fedbucket.operations.table_check import check_table, describe_findings
+from fedbucket.operations.table_check import check_table, describe_counts
 from fedbucket.tables.file_section import place_headings
 from fedbucket.tables.fitness import assess
-from fedbucket.tables.persons import names_person
+from fedbucket.tables.repeats import find_repeats
 from fedbucket.tables.sources import declaration_of, locate_columns, read_names, with_holdout_key
 from fedbucket.tables.verdict import judge_table
+from fedbucket.wording import full_stop, sentence
 
 DataVerdict = Literal["fits", "unfit", "unreadable", "unchecked"]
+_UNFIT = "The local data do not fit the study."
 
 
 @dataclass(frozen=True)
@@ -36,18 +40,26 @@ class LocalChecks:
     Attributes:
         task_problem: why the deployment cannot run the study's task; None if it can.
         data: "unreadable" if this person cannot read them, "unchecked" if there is no schema to check them against.
-        details: what was found in the data. It has no noise, so it is not for the sheet.
+        details: what else was found in the data. It has no noise, so it is not for the sheet.
         preflight: the outcome of trying the task on the data; None if the study trains no task.
-        concerns: those of the details that are problems or warnings, the problems first.
-        has_repeated_persons: whether a person's identifier occurs in several rows.
+        notices: the problems and the warnings, the problems first.
     """
 
     task_problem: str | None
     data: DataVerdict
     details: list[str] = field(default_factory=list)
     preflight: Outcome | None = None
-    concerns: list[str] = field(default_factory=list)
-    has_repeated_persons: bool = False
+    notices: list[Notice] = field(default_factory=list)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the field `checks` of `approve --json`."""
+        concerns = list_warning_texts(self.notices)
+        return asdict(self) | {
+            "details": [*self.details, *concerns],
+            "notices": [notice.to_json() for notice in self.notices],
+            "concerns": concerns,
+            "has_repeated_persons": any(notice.code == "repeated-identifier" for notice in self.notices),
+        }
 
 
 def run_local_checks(member: Member, folder: Path, settings: FederationSettings) -> LocalChecks:
@@ -75,13 +87,16 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
             preflight = Preflight("not run", ["it needs data that can be read and that fit"])
         else:
             preflight = run_preflight(client, folder, settings, task_path, Path(cache), is_table_judged=True)
+        is_read = checks.data in {"fits", "unchecked"}
+        repeats = _warn_of_repeats(client, folder, settings, Path(cache)) if is_read else []
     details = [*checks.details, *(preflight.describe() if preflight else ())]
+    notices = [*checks.notices, *repeats, *(_list_task_notices(preflight) if preflight else ())]
     return replace(
         checks,
         task_problem=_check_task(member, settings),
         details=[place_headings(detail, table) for detail in details],
         preflight=preflight.outcome if preflight else None,
-        concerns=[place_headings(concern, table) for concern in checks.concerns],
+        notices=[replace(notice, detail=place_headings(notice.detail, table)) for notice in notices],
     )
 
 
@@ -120,21 +135,50 @@ def _check_data(
         return _refuse("unreadable", str(error))
     except FedbucketError as error:
         return _refuse("unfit", str(error))
-    *details, _verdict = describe_findings(found, client.data)
+    details = [*describe_counts(found, client.data), NOT_NOISED]
     if task_path is None and not settings.uses_sums:
         details.append("not checked without PyTorch and the task: whether each row is encoded by itself")
-    repeated = [name for name, rows in found["people"].items() if rows > 1]
-    return LocalChecks(
-        None,
-        "fits" if found["fits"] else "unfit",
-        details,
-        concerns=[*found["problems"], *found["warnings"], *([NO_USABLE_ROWS] if found["usable_rows"] == 0 else [])],
-        has_repeated_persons=any(name == settings.table.person or names_person(name) for name in repeated),
-    )
+    problems = [Notice("data-unfit", _UNFIT, " ".join(map(full_stop, found.problems)))] if not found.fits else []
+    notices = [*problems, *filter(None, [found.row_dependence]), *found.notices]
+    return LocalChecks(None, "fits" if found.fits else "unfit", details, notices=notices)
 
 
 def _refuse(verdict: DataVerdict, reason: str) -> LocalChecks:
-    return LocalChecks(None, verdict, [reason], concerns=[reason])
+    if verdict == "unfit":
+        return LocalChecks(None, verdict, notices=[Notice("data-unfit", _UNFIT, reason)])
+    notice = Notice("data-unchecked", "The local data were not checked: they cannot be read from here.", reason)
+    return LocalChecks(None, verdict, notices=[notice])
+
+
+def _list_task_notices(preflight: Preflight) -> Sequence[Notice]:
+    if preflight.notices or preflight.outcome == "passed":
+        return preflight.notices
+    reason = "; ".join(preflight.messages)
+    if preflight.outcome == "refused":
+        return [Notice("data-unfit", "The task failed its trial on the local data.", reason)]
+    return [Notice("data-unchecked", "The task was not tried on the local data.", sentence(reason))]
+
+
+def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationSettings, cache: Path) -> list[Notice]:
+    """Return a notice for each identifier that several of the protected rows or persons share."""
+    guarantee, table = settings.guarantee, settings.table
+    if guarantee is None or guarantee.unit == "client":
+        return []
+    person = table.person if table is not None and settings.protects_persons else None
+    try:
+        repeats = find_repeats(client_source(folder, client, cache), person, table.read_columns if table else ())
+    except (FedbucketError, OSError):  # a custom task's data need be no table
+        return []
+    unit, units = (f"one value of {person!r}", "of them") if person else ("one row", "rows")
+    return [
+        Notice(
+            "repeated-identifier",
+            f"ε protects {unit}, but several have the same {repeat.column!r}.",
+            f"Up to {repeat.most_units} {units} share one, and are protected far less together.",
+            "If it identifies a person, ask for a study with that person column.",
+        )
+        for repeat in repeats
+    ]
 
 
 def _require_declared_person(client: ClientSettings, table: Table, source: str) -> None:

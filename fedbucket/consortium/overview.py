@@ -20,15 +20,17 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import Opening, list_studies
 from fedbucket.exchange.documents import find
 from fedbucket.exchange.endings import AS_INTENDED, ending
-from fedbucket.exchange.errors import FedbucketError, NotFound, UpgradeNeeded
+from fedbucket.exchange.errors import FedbucketError, NotFound, SettingsError, UpgradeNeeded
 from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.public import list_federations, newest_model, read_rejections, read_settings
 from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings, read_client
 from fedbucket.exchange.stores import Store, exists, open_store
+from fedbucket.operations.study_notices import list_study_notices
 from fedbucket.report.bucket import read_assessment
 from fedbucket.report.decisions import list_exceptions
-from fedbucket.report.reader import read_findings
-from fedbucket.report.text import one_line
+from fedbucket.report.lines import privacy_of
+from fedbucket.report.reader import read_findings, state_privacy
+from fedbucket.report.text import mark_notices, one_line
 from fedbucket.results.study import StudyResult
 from fedbucket.runs.client_buckets import is_client_file
 from fedbucket.runs.watch import status_of
@@ -61,6 +63,7 @@ class Study:
         table: the name by which a study asks for an offered table.
         own_table: in a member's overview, its own name of the table that answers; None if it offers none.
         table_warning: in a member's overview, how the table has changed since its approval, and what to do.
+        terms_warning: how many warnings the settings give, unless the study has an answer with its own.
     """
 
     federation: str
@@ -75,6 +78,7 @@ class Study:
     table: str | None = None
     own_table: str | None = None
     table_warning: str | None = None
+    terms_warning: str | None = None
 
 
 @dataclass(frozen=True)
@@ -179,6 +183,8 @@ def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
     table = settings.study.table if settings.study else None
     result = _describe_result(status, findings)
     study = Study(name, _state(status), status.round, status.rounds, result, rejected=rejected, table=table)
+    if findings is None or findings.answer is None:
+        study = replace(study, terms_warning=_mark_terms(settings))
     return StudyDetails(study, settings, status, findings, proposed_at)
 
 
@@ -291,18 +297,27 @@ def _read_codes(store: Store, name: str, client: str) -> dict[int, str]:
     return {round_: str(code) for round_, code in read_rejections(store, name, client).items()}
 
 
+def _mark_terms(settings: FederationSettings) -> str | None:
+    try:
+        notices = list_study_notices(settings) if settings.study else ()
+    except SettingsError as error:  # such as a table that is too wide for its model
+        return str(error)
+    return f"{count(len(notices), 'warning')} on its terms" if notices else None
+
+
 def _read_findings(store: Store, settings: FederationSettings, status: Status) -> StudyResult | None:
     if status.outcome is None or not settings.uses_sums:
         return None
-    return read_findings(settings, read_assessment(store, settings, status.round), status.outcome.fitted)
+    findings = read_findings(settings, read_assessment(store, settings, status.round), status.outcome.fitted)
+    return replace(findings, notices=(*findings.notices, *state_privacy(privacy_of(settings), settings).notices))
 
 
 def _describe_result(status: Status, findings: StudyResult | None) -> str | None:
     """Return how a study ended, its answer with the number of warnings that qualify it, and who took no part."""
     parts = ["; ".join(list_exceptions(status.decisions, status.missing))]
     if findings is not None and findings.answer is not None:
-        warnings = f" (see {count(len(findings.warnings), 'warning')} in the report)" if findings.warnings else ""
-        parts.insert(0, one_line(str(findings.answer)).removesuffix(".") + warnings)
+        marks = "; ".join(mark_notices(findings.notices))
+        parts.insert(0, one_line(str(findings.answer)).removesuffix(".") + (f" ({marks})" if marks else ""))
     if outcome := status.outcome:
         parts = [ending(outcome.rounds, outcome.reason), *parts, outcome.warning or ""]
     return ". ".join(filter(None, parts)) or None

@@ -4,28 +4,12 @@ import secrets
 
 from fedbucket.exchange import keys
 from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.statement import EXACT_SUMS, NO_PRIVACY, privacy_statement
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.stores.create_only import require_create_only
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.kinds import kind_of
 from fedbucket.operations import start as starting
 from fedbucket.operations.disclosure import list_public_facts
-
-
-def describe_proposal(settings: FederationSettings, model: bytes) -> list[str]:
-    """Return the privacy guarantee, the warnings and the expected noise."""
-    lines = []
-    if settings.guarantee is not None:
-        lines.append(f"each client's data: {privacy_statement(settings)}")
-    elif settings.study is not None:
-        lines.append(NO_PRIVACY)
-    if settings.sends_exact_sums:
-        lines.append(EXACT_SUMS)
-    lines += [f"warning: {warning}" for warning in kind_of(settings).describe().warnings]
-    if sentence := starting.describe_noise_level(settings, model):
-        lines.append(sentence)
-    return [*lines, starting.describe_absences(settings)]
 
 
 def list_facts_to_confirm(settings: FederationSettings) -> list[str]:
@@ -45,6 +29,8 @@ def default_model(
     assert settings.study is not None, "only a study has a default"
     if base is not None and kind_of(settings).init_file:
         return starting.first_model_carrying(store, base, settings, pinned)
+    if pinned is not None:
+        return starting.first_model_with(settings, pinned)
     if base is not None and _has_same_model(base, settings) and not settings.uses_sums:
         return starting.initial_model_from(store, base.name, settings)
     return None if settings.study.task_sha256 else starting.first_model(BUILT_IN["table"], settings)

@@ -13,7 +13,14 @@ from fedbucket.client.studies.approvals import (
     find_approval,
     list_approvals,
 )
-from fedbucket.client.studies.budgets import Cost, dataset_for, estimate_cost, free_reservations, is_same_unit
+from fedbucket.client.studies.budgets import (
+    Cost,
+    compute_total_epsilon,
+    dataset_for,
+    estimate_cost,
+    free_reservations,
+    is_same_unit,
+)
 from fedbucket.client.studies.deciding import record_approval, record_table_change
 from fedbucket.client.studies.member import Member
 from fedbucket.client.studies.uncharged import describe_uncharged
@@ -27,6 +34,7 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import DeclineCode, Members, read_members
 from fedbucket.exchange.documents import find
 from fedbucket.exchange.errors import ConsentRefused, FedbucketError, LedgerError, UpgradeNeeded
+from fedbucket.exchange.promise import TotalEpsilon, state_total_epsilon
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import Budget, FederationSettings
 from fedbucket.exchange.versions import require_version
@@ -63,6 +71,7 @@ class Review:
         without_dp: the studies that have used the member's data without differential privacy.
         is_deployed: whether functions or a job answer the rounds. They may not delete from private state.
         table: which of the member's tables answers.
+        total: the ε of the study's own charges, at the δ of the budget; None without differential privacy.
     """
 
     client: str
@@ -82,6 +91,7 @@ class Review:
     without_dp: tuple[str, ...] = ()
     is_deployed: bool = False
     table: TableReview = field(default_factory=lambda: TableReview(None, None))
+    total: TotalEpsilon | None = None
 
     @property
     def needs_fingerprint(self) -> bool:
@@ -138,6 +148,7 @@ def review_study(
         without_dp=tuple(list_studies_without_dp(member)),
         is_deployed=is_deployed(member, settings.name),
         table=table,
+        total=_compute_total(member, settings, payment),
     )
 
 
@@ -199,6 +210,13 @@ def build_refusal(
         decided_at=now,
         expires_at=now + lifetime,  # once it has expired, the parent is also told of a departure
     )
+
+
+def _compute_total(member: Member, settings: FederationSettings, payment: Payment | None) -> TotalEpsilon | None:
+    budget = payment.budget if payment else member.client.settings.budget
+    if settings.guarantee is None or budget is None or settings.entry(member.id) is None:
+        return state_total_epsilon(settings)
+    return compute_total_epsilon(member.id, settings, budget.delta)
 
 
 def _plan_payment(

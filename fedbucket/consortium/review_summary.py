@@ -4,30 +4,29 @@ Only the purpose and the organisation's name are the coordinator's words. All ot
 the columns' own names: a label, a unit or a noun could describe another study than the one that runs.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from fedbucket.consortium.balances import Balance
-from fedbucket.consortium.budget_text import format_epsilon, format_left
-from fedbucket.consortium.protection import list_weakenings
+from fedbucket.consortium.budget_text import describe_total_epsilon, format_left
 from fedbucket.consortium.review import Payment, Review
-from fedbucket.consortium.review_text import describe_member_changes
-from fedbucket.consortium.table_review import describe_changes
-from fedbucket.exchange.promise import can_cost_both_totals, epsilon_if_masks_fail
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.consortium.review_notices import list_review_notices, warn_of_custom_code
+from fedbucket.exchange.notices import Notice, list_warning_texts, without_repeats
+from fedbucket.exchange.promise import TotalEpsilon, state_total_epsilon
+from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.exchange.settings.client import DEFAULT_TABLE
 from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.sums.per_site import describe_disclosure
-from fedbucket.results.privacy import WEAK_EPSILON
+from fedbucket.operations.study_notices import list_study_notices
 from fedbucket.results.rounding import format_percent, format_spent
-from fedbucket.wording import count, full_stop, sentence, some
+from fedbucket.wording import count, full_stop, some
 
 ASKED, TABLE, LEAVES, COSTS, FIT = "Asked", "Table", "Leaves us", "Costs", "Data fit"
-_PURPOSE_WORDS, _NAME_WORDS, _LINE_WORDS = 16, 6, 22
+_PURPOSE_WORDS, _NAME_WORDS = 16, 6
+_NAMED_COLUMNS = 30
+_WITHOUT_DP = ("no-privacy", "reconstruction")
 _LETTERS_PER_WORD = 12  # bounds a text that has no spaces
-_DIGEST_DIGITS = 12
 
 
 class Line(NamedTuple):
@@ -49,46 +48,56 @@ class Summary:
     Attributes:
         kind: such as "Baseline table".
         purpose, coordinator: the coordinator's words, shortened and in quotation marks.
-        danger: what follows from the lack of differential privacy; None with it.
+        notices: all of them, whole. No limit on length applies.
         facts: by heading.
     """
 
     kind: str
     purpose: str
     coordinator: str | None
-    danger: Line | None
-    warnings: tuple[Line, ...]
+    notices: tuple[Notice, ...]
     facts: dict[str, Line]
 
+    @property
+    def danger(self) -> Notice | None:
+        """The notice of a study without differential privacy, which comes before all else."""
+        return next((notice for notice in self.notices if notice.code in _WITHOUT_DP), None)
 
-def summarize_study(settings: FederationSettings) -> Summary:
-    """Return the part that is the same for every member."""
+    @property
+    def warnings(self) -> tuple[Notice, ...]:
+        """The other notices."""
+        return tuple(notice for notice in self.notices if notice != self.danger)
+
+
+def summarize_study(settings: FederationSettings, notices: Sequence[Notice] | None = None) -> Summary:
+    """Return the part that is the same for every member. `notices` default to those of the settings."""
+    if notices is None:
+        notices = list_study_notices(settings)
     study = settings.study
     assert study is not None, "only a study is reviewed"
     return Summary(
         kind=name_kind(settings),
         purpose=f"“{shorten(study.purpose, _PURPOSE_WORDS)}”",
         coordinator=study.coordinator and f"“{shorten(study.coordinator, _NAME_WORDS)}”",
-        danger=None if settings.guarantee else _describe_danger(settings),
-        warnings=tuple(_list_study_warnings(settings)),
+        notices=without_repeats([*notices, *warn_of_custom_code(settings)]),
         facts={
             ASKED: _describe_question(settings),
             TABLE: Line(study.table or "Each member's default table", _count_columns(settings)),
             LEAVES: _describe_updates(settings),
-            COSTS: _describe_guarantee(settings),
+            COSTS: _describe_guarantee(settings, state_total_epsilon(settings)),
         },
     )
 
 
 def summarize_review(review: Review) -> Summary:
     """Return the summary for one member. It may quote what was found in the data, so it is not for the sheet."""
-    common = summarize_study(review.settings)
-    facts = common.facts | {TABLE: _describe_table(review)}
+    common = summarize_study(review.settings, list_review_notices(review))
+    facts = common.facts | {TABLE: _describe_table(review), COSTS: _describe_guarantee(review.settings, review.total)}
     if review.payment is not None:
         facts[COSTS] = _describe_cost(review, review.payment, str(facts[COSTS]))
     if review.checks is not None and review.table.current is not None:
         facts[FIT] = _describe_fit(review)
-    return replace(common, warnings=(*common.warnings, *_list_own_warnings(review)), facts=facts)
+    return replace(common, facts=facts)
 
 
 def name_kind(settings: FederationSettings) -> str:
@@ -103,49 +112,27 @@ def shorten(text: str, most_words: int) -> str:
     return kept if kept == " ".join(words) else f"{kept}…"
 
 
-def _describe_danger(settings: FederationSettings) -> Line:
-    kind = kind_of(settings)
-    if set(kind.reconstruction_warnings) & set(kind.describe().warnings):
-        key = "The coordinator can reconstruct single rows, including the outcome."
-        return Line(key, " Secure aggregation does not prevent that.")
-    if settings.sends_exact_sums:
-        return Line("Exact sums can disclose individuals,", " above all in small groups.")
-    return Line("Updates and models can leak training data.")
-
-
-def _list_study_warnings(settings: FederationSettings) -> Iterator[Line]:
-    table, guarantee, kind = settings.table, settings.guarantee, kind_of(settings)
-    if settings.study is not None and settings.study.task_sha256:
-        digest = settings.study.task_sha256[:_DIGEST_DIGITS]
-        yield Line("Custom code runs on our data.", f" Have it reviewed: SHA-256 {digest}…")
-    if settings.is_external:
-        yield Line("Each member runs its own code.", " Our script must answer every round, and use only this table.")
-    if table is not None and table.per_site:
-        yield Line("Every member will see our own figures.", " Results are per site.")
-    if table is not None and table.is_regression and table.regression.site_effects:
-        yield Line("Every member will see our size, outcome rate and input means.")
-    if settings.metrics.share == "open" and not settings.uses_sums:
-        yield Line("Our local metrics are shared without noise.")
-    unmasked = epsilon_if_masks_fail(settings)
-    if guarantee is not None and guarantee.epsilon > WEAK_EPSILON:
-        yield Line(f"ε = {guarantee.epsilon:g} is a weak guarantee.")
-    elif unmasked is not None and unmasked > WEAK_EPSILON:
-        yield Line("If secure aggregation fails, the guarantee is weak.")
-    if can_cost_both_totals(settings):
-        yield Line("An outdated hold-out rule raises the cost.")
-    said = {*kind.reconstruction_warnings, describe_disclosure(guarantee is not None)}
-    yield from (Line("", shorten(warning, _LINE_WORDS)) for warning in kind.describe().warnings if warning not in said)
-
-
 def _describe_question(settings: FederationSettings) -> Line:
-    question = full_stop(shorten(kind_of(settings).describe().model, _LINE_WORDS))
-    criteria = settings.table.include if settings.table else {}
-    if not criteria:
-        return Line("", question)
-    conditions = describe_criteria(criteria)
-    if shorten(conditions, _PURPOSE_WORDS) != conditions:
-        return Line("", question, (f"Only rows that meet criteria on {count(len(criteria), 'column')}.",))
-    return Line("", question, (f"Only rows where {conditions}.",))
+    question, table = full_stop(kind_of(settings).describe().model), settings.table
+    if table is None:
+        return Line("", question, ("The code decides what is read.",))
+    notes = list(_name_columns(table))
+    if table.include:
+        notes.append(f"Only rows where {describe_criteria(table.include)}.")
+    return Line("", question, tuple(notes))
+
+
+def _name_columns(table: Table) -> Iterator[str]:
+    if table.entry.is_descriptive:
+        roles = {"Columns": sorted(table.columns)}
+    else:
+        others = table.columns.keys() - {table.target, *table.inputs, *table.include}
+        roles = {"Inputs": table.inputs, "Also read": sorted(others)}
+    for role, names in roles.items():
+        if names:
+            yield f"{role}: {some([repr(name) for name in names], _NAMED_COLUMNS)}."
+    if table.person is not None:
+        yield f"Person column: {table.person!r}."
 
 
 def _count_columns(settings: FederationSettings) -> str:
@@ -164,13 +151,11 @@ def _describe_updates(settings: FederationSettings) -> Line:
     return Line(key, f", {times}. No rows.", notes)
 
 
-def _describe_guarantee(settings: FederationSettings) -> Line:
+def _describe_guarantee(settings: FederationSettings, total: TotalEpsilon | None) -> Line:
     guarantee = settings.guarantee
-    if guarantee is None:
+    if guarantee is None or total is None:
         return Line("The ledger's guarantee.", " No budget limits this study.", tone="exact")
-    unmasked = epsilon_if_masks_fail(settings)
-    fallback = "" if unmasked is None else f" (ε = {format_spent(unmasked)} if masks fail)"
-    return Line(format_epsilon(guarantee.epsilon, guarantee), f"{fallback}.")
+    return Line(describe_total_epsilon(total, guarantee), ".")
 
 
 def _describe_table(review: Review) -> Line:
@@ -199,7 +184,7 @@ def _describe_cost(review: Review, payment: Payment, guarantee: str) -> Line:
 
 def _list_caveats(balance: Balance) -> Iterator[str]:
     if balance.without_dp:
-        yield f"No overall guarantee: {some(balance.without_dp, 1)} had no differential privacy."
+        yield f"No overall guarantee: {some(balance.without_dp)} had no differential privacy."
     if balance.true_bound is not None:
         yield f"Outdated hold-out rules make the true total so far ε = {format_spent(balance.true_bound.epsilon)}."
 
@@ -207,50 +192,17 @@ def _list_caveats(balance: Balance) -> Iterator[str]:
 def _describe_fit(review: Review) -> Line:
     checks = review.checks
     assert checks is not None, "the caller has checked that"
-    first = tuple(full_stop(sentence(shorten(finding, _LINE_WORDS))) for finding in checks.concerns[:1])
     if review.settings.is_external:
         return Line("Not checked:", " only our own code reads them.")
     if checks.data == "unfit":
-        return Line("No.", notes=first, tone="warn")
+        return Line("No.", tone="warn")
     if checks.data == "unreadable":
         return Line("Not checked:", " they cannot be read from here.", tone="warn")
     if checks.preflight == "refused":
         return Line("No:", " the task failed its trial on them.", tone="warn")
     if checks.data == "unchecked" and checks.preflight != "passed":
         return Line("Not checked:", " the task could not be tried here.", tone="warn")
-    if checks.concerns:
-        return Line(f"Yes, with {count(len(checks.concerns), 'warning')}.", notes=first, tone="warn")
+    warnings = list_warning_texts(checks.notices)
+    if warnings:
+        return Line(f"Yes, with {count(len(warnings), 'warning')}.", tone="warn")
     return Line("Yes.", " The task passed a trial on them." if checks.preflight == "passed" else "", tone="good")
-
-
-def _list_own_warnings(review: Review) -> Iterator[Line]:
-    settings, guarantee = review.settings, review.settings.guarantee
-    if review.needs_fingerprint and review.members is not None and review.approval is None:
-        changes = describe_member_changes(review, most=3) or some(list(review.members.signing_keys))
-        yield Line("The member list is new", f" ({changes}).")
-    if changed := describe_changes(review.table, settings.name):
-        yield Line("", f"{changed}.")
-    if settings.is_external and review.is_deployed:
-        yield Line("Our functions do not train this study.", " Our script needs their identity to reach the buckets.")
-    if review.needs_budget and guarantee is not None:
-        yield Line("There is no budget for this study's unit", f" (one {guarantee.unit}, {guarantee.adjacency}).")
-    if review.affordable_rounds is not None and review.approval is None:
-        yield Line(f"The budget pays for only {review.affordable_rounds} of {settings.total_rounds} rounds.")
-    has_persons = review.table.person or (review.checks is not None and review.checks.has_repeated_persons)
-    if has_persons and guarantee is not None and guarantee.unit == "example":
-        yield Line("ε protects one row,", " although a person may have several.")
-    yield from _describe_weakening(review)
-
-
-def _describe_weakening(review: Review) -> Iterator[Line]:
-    previous, guarantee = review.previous, review.settings.guarantee
-    if previous is None or guarantee is None or review.approval is not None:
-        return
-    weakenings = list_weakenings(previous, review.settings)
-    if not weakenings:
-        return
-    first = weakenings[0]
-    if previous.guarantee is not None and previous.guarantee.in_words == guarantee.in_words:
-        first = first.replace(f" ({guarantee.in_words})", "")  # the cost states the unit and δ
-    more = f", and {len(weakenings) - 1} more" if weakenings[1:] else ""
-    yield Line(f"Weaker protection than in {previous.name}:", f" {first}{more}.")

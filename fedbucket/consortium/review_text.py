@@ -6,14 +6,13 @@ from datetime import UTC, datetime
 from typing import Any
 
 from fedbucket.client.ledger.without_dp import describe_without_dp
-from fedbucket.consortium.budget_text import format_left
+from fedbucket.consortium.budget_text import describe_total_epsilon, format_left
 from fedbucket.consortium.changes import describe_changes, find_changes
 from fedbucket.consortium.protection import list_weakenings
 from fedbucket.consortium.review import Review
+from fedbucket.consortium.review_notices import describe_member_changes, list_review_notices
 from fedbucket.consortium.study_text import SHEET_NAMES, describe_coordinator, describe_study
 from fedbucket.consortium.table_review import describe_table, table_json
-from fedbucket.exchange.approved_rounds import count_rounds_for_model
-from fedbucket.exchange.promise import can_cost_both_totals
 from fedbucket.exchange.statement import privacy_statement
 from fedbucket.learners.kinds import kind_of
 from fedbucket.results.rounding import format_percent
@@ -21,8 +20,8 @@ from fedbucket.wording import sentence, some
 
 _DATA = {
     "fits": "The local data fit the study's schema.",
-    "unfit": "WARNING: The local data do not fit the study.",
-    "unreadable": "WARNING: The local data were not checked: they cannot be read from here.",
+    "unfit": "The local data do not fit the study.",
+    "unreadable": "The local data were not checked: they cannot be read from here.",
     "unchecked": "The local data were not checked against a schema: a custom task has none.",
 }
 _OFFER_ANOTHER = (
@@ -44,7 +43,7 @@ def list_sections(review: Review, brief: bool = False) -> dict[str, list[str]]:
         "Parties": list(_describe_parties(review, brief)),
         **describe_study(settings, brief),
         "Changes": _describe_changes(review, brief),
-        "Table": list(describe_table(review.table, settings)),
+        "Table": list(describe_table(review.table)),
         "Data": _describe_data(review, brief),
         "Budget": list(describe_budget(review)),
     }
@@ -68,18 +67,15 @@ def _describe_data(review: Review, brief: bool) -> list[str]:
 
 def describe_budget(review: Review) -> Iterator[str]:
     """Yield the balance of every ledger, and what the study would make of the one that pays."""
-    guarantee, payment, rounds = review.settings.guarantee, review.payment, review.settings.total_rounds
+    guarantee, payment = review.settings.guarantee, review.payment
     for balance in review.balances:
         yield f"Ledger {balance.title}: {balance}."
     if not review.balances and (uncovered := describe_without_dp(review.without_dp)):
         yield f"{sentence(uncovered)}."
     if guarantee is None:
-        yield "WARNING: No budget limits what this study reveals. The ledger only notes that it took place."
-        return
-    if review.table.current is None:
+        yield "No budget limits what this study reveals. The ledger only notes that it took place."
         return
     if payment is None:
-        yield f"WARNING: There is no budget for this study's unit (one {guarantee.unit}, {guarantee.adjacency})."
         return
     if payment.is_other:
         yield (
@@ -88,11 +84,8 @@ def describe_budget(review: Review) -> Iterator[str]:
         )
     if review.has_finished:
         return
-    if can_cost_both_totals(review.settings) and review.approval is None:
-        yield (
-            "WARNING: This study has an outdated hold-out rule, so its evaluation is charged on top of its training. "
-            'With table.holdout = "secret" the parent would get the same for less.'
-        )
+    if review.total is not None:
+        yield f"The study alone is charged {describe_total_epsilon(review.total, guarantee)}."
     yield (
         f"Before this study: ε = {payment.cost.committed:.4g}, with other studies' reservations. After it: "
         f"ε = {payment.cost.after:.4g} of {payment.budget.epsilon:g} ({payment.budget.in_words})."
@@ -101,12 +94,6 @@ def describe_budget(review: Review) -> Iterator[str]:
         yield (
             f"The study takes {format_percent(payment.cost.share)} of that budget, and leaves "
             f"{format_left(payment.cost.share_after)}. Shares add up, and ε values do not."
-        )
-    if review.affordable_rounds is not None:
-        yield (
-            f"WARNING: The budget pays for only {review.affordable_rounds} of {rounds} rounds. {review.client} would "
-            "withdraw from the rest, and the other parties are told. The study does not start unless a quorum approves "
-            f"the first {count_rounds_for_model(review.settings)}."
         )
 
 
@@ -145,11 +132,13 @@ def review_json(review: Review) -> dict[str, Any]:
         "previous_study": review.previous.name if review.previous else None,
         "changes": {path: {"before": old, "after": new} for path, (old, new) in _find_changes(review).items()},
         "weaker_protection": list_weakenings(review.previous, settings) if review.previous else [],
-        "checks": asdict(review.checks) if review.checks else None,
+        "checks": review.checks.to_json() if review.checks else None,
         "table": table_json(review.table),
         "budgets": [balance.in_json for balance in review.balances],
         "studies_without_dp": list(review.without_dp),
         "warnings": list(kind_of(settings).describe().warnings),
+        "notices": [notice.to_json() for notice in list_review_notices(review)],
+        "charged": review.total and review.total._asdict(),
         "working_files_deleted_by": "client prune" if review.is_deployed else "client run",
         "cost": payment and {"dataset": payment.dataset, "budget": payment.budget.model_dump(), **asdict(payment.cost)},
         "settings_sha256": settings.sha256,
@@ -178,19 +167,6 @@ def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
     yield f"Member list {members.fingerprint}: {status}" + (f" ({changes})." if changes else ".")
 
 
-def describe_member_changes(review: Review, most: int) -> str:
-    """Return how the member list differs from the last confirmed one, with `most` names per change; empty if not."""
-    if review.members is None or review.confirmed is None:
-        return ""
-    now, before = review.members.signing_keys, review.confirmed.signing_keys
-    groups = {
-        "joined": [client for client in now if client not in before],
-        "left": [client for client in before if client not in now],
-        "another signing key": [client for client in now if before.get(client, now[client]) != now[client]],
-    }
-    return "; ".join(f"{change}: {some(names, most)}" for change, names in groups.items() if names)
-
-
 def _describe_working_files(review: Review) -> list[str]:
     """Return when the member deletes what it derives from its rows; nothing for a study that stores none of that."""
     table = review.settings.table
@@ -207,15 +183,13 @@ def _describe_changes(review: Review, brief: bool) -> list[str]:
     if (previous := review.previous) is None:
         return [f"{review.client} has approved no earlier study of this consortium."]
     changes = describe_changes(previous, review.settings, _SHEET_VALUE if brief else None)
-    weaker = "; ".join(list_weakenings(previous, review.settings))
-    warnings = [f"WARNING: Weaker protection than in {previous.name}: {weaker}."] if weaker else []
     if not changes:
-        return [*warnings, f"Since {previous.name}: none."]
+        return [f"Since {previous.name}: none."]
     if not brief:
-        return [*warnings, f"Since {previous.name}:", *map(str, changes)]
+        return [f"Since {previous.name}:", *map(str, changes)]
     shown = " ".join(f"{change.sentence}." for change in changes[:_SHEET_CHANGES])
     more = len(changes) - _SHEET_CHANGES
-    return [*warnings, f"Since {previous.name}: {shown}" + (f" And {more} more." if more > 0 else "")]
+    return [f"Since {previous.name}: {shown}" + (f" And {more} more." if more > 0 else "")]
 
 
 def _find_changes(review: Review) -> dict[str, tuple[Any, Any]]:

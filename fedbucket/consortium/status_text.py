@@ -38,7 +38,7 @@ def list_notes(found: inspection.Status, with_blockers: bool = True) -> list[str
     """Return whom the federation waits for, whether it is being stopped, and what the reader cannot see."""
     notes = [*describe_blockers(found)] if with_blockers else []
     if found.liveness is not None:
-        notes += list_liveness_warnings(found.liveness, found.waiting)
+        notes += [notice.line for notice in list_liveness_warnings(found.liveness, found.waiting)]
     return notes + [_STOPPING] * found.stopping + [COPIED if found.copied else LIMITED] * found.limited
 
 

@@ -4,6 +4,7 @@ import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 from fedbucket.exchange import keys
@@ -12,9 +13,10 @@ from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.masking.numbers import noises
 from fedbucket.exchange.offers import Offer, select_offers
 from fedbucket.exchange.settings import FederationSettings, Table, check_identifier, validate
-from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD, REPORTS, SUM_MODELS
+from fedbucket.exchange.settings.models import MODELS, REPORTS, SUM_MODELS
 from fedbucket.exchange.settings.reading import apply_change
 from fedbucket.learners.kinds import request_named
+from fedbucket.learners.proposals.defaults import FEWEST_MASKED, choose_epsilon, choose_methods
 from fedbucket.learners.proposals.labels import add_labels
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import change_model
@@ -44,6 +46,8 @@ class StudyRequest:
         analysis: another kind of study to propose on the same columns. `changes` override what it proposes.
         scope: the outcome, criteria and labels of that analysis. Whether it is private follows from the settings.
         table: the name of the offered table; "" for none, and None keeps that of the draft or the earlier study.
+        event_rate: the expected share of rows with the outcome. Only the forecast reads it.
+        task, init: the task that computes or checks the initial weights, and a file of such weights.
     """
 
     name: str | None = None
@@ -56,6 +60,9 @@ class StudyRequest:
     analysis: ModelRequest | None = None
     scope: Scope = field(default_factory=Scope)
     table: str | None = None
+    event_rate: float | None = None
+    task: Path | None = None
+    init: Path | None = None
 
     def choose_table(self, base: Mapping[str, Any]) -> str | None:
         """Return the name of the table that the study asks for, given its draft or the earlier study."""
@@ -169,6 +176,7 @@ def _requested(
         content["study"]["table"] = table
         _declare_offered_sizes(content, table, offers, request)
     _complete_table(content, changes)
+    _choose_epsilon(content, base, request)
     _drop_unused(content, request)
     if not isinstance(content.setdefault("round", {}), dict):
         raise SettingsError(source, ["round: expected a section with quorum and deadline"])
@@ -245,9 +253,10 @@ def _complete_table(content: dict[str, Any], changes: Mapping[str, Any]) -> None
     if _find_sum_model(content) is None:
         return
     table = content["table"]
-    table.setdefault("method", NEWEST_METHOD)
-    if "table.holdout" not in changes:
-        _choose_holdout(table)
+    methods = choose_methods(table["model"], table.get("version", 1))
+    if "holdout" not in methods and "table.holdout" not in changes:
+        table.pop("holdout", None)
+    table.update(methods | table)  # a draft may name earlier ones, for members of 0.2.0
     if isinstance(by := changes.get("table.baseline.by"), str):
         table["baseline"]["by"] = match_name(by, table.get("columns", ()))
     examples = {client: entry["examples"] for client, entry in content["client"].items()}
@@ -282,13 +291,15 @@ def _is_private(privacy: Any) -> bool:
     return isinstance(privacy, dict) and privacy.get("mechanism") != "none"
 
 
-def _choose_holdout(table: dict[str, Any]) -> None:
-    """Give an evaluated model the secret hold-out, unless its draft names an earlier rule for members of 0.2.0."""
-    entry = MODELS[table["model"]]
-    if entry.is_report or entry.uses_all_rows:
-        table.pop("holdout", None)
-    elif table.get("version") == 2:
-        table.setdefault("holdout", "secret")
+def _choose_epsilon(content: dict[str, Any], base: Mapping[str, Any], request: StudyRequest) -> None:
+    """Give a study that becomes another kind that kind's ε, unless the user has set one."""
+    model, privacy = _find_sum_model(content), content.get("privacy")
+    is_other_kind = request.analysis is not None or request.changes.get("table.model") in REPORTS
+    if model is None or not is_other_kind or request.changes.keys() & {"privacy", "privacy.epsilon"}:
+        return
+    if isinstance(privacy, dict) and isinstance(privacy.get("epsilon"), int | float):
+        source_model = (base.get("table") or {}).get("model")
+        privacy["epsilon"] = choose_epsilon(model, source_model, privacy["epsilon"])
 
 
 def _refuse_changes(changes: Mapping[str, Any], roster: Collection[str]) -> Iterator[str]:
@@ -342,7 +353,7 @@ def _choose(
             return _noting_quorum(content, _with_quorum(content, source, quorum, masked=True))
         except SettingsError as error:
             refusal = error
-    is_too_small = len(content["client"]) < 3
+    is_too_small = len(content["client"]) < FEWEST_MASKED
     if refusal is not None and is_required and not is_too_small:
         raise refusal
     plan = _noting_quorum(content, _with_quorum(content, source, open_quorums[0], masked=False))

@@ -8,7 +8,7 @@ from typing import Any
 from fedbucket.exchange.promise import can_cost_both_totals, epsilon_of_both_totals
 from fedbucket.exchange.settings import FederationSettings, Guarantee
 from fedbucket.exchange.settings.cohort import describe_criteria
-from fedbucket.exchange.statement import EXACT_SUMS, NO_PRIVACY, list_subjects, privacy_statement
+from fedbucket.exchange.statement import NO_PRIVACY, list_subjects, privacy_statement
 from fedbucket.learners.kinds import kind_of
 from fedbucket.wording import some
 
@@ -77,11 +77,10 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
 def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
     statement, secure = privacy_statement(settings), settings.secure_aggregation
     if settings.guarantee is None:
-        yield f"WARNING: {NO_PRIVACY}" + (f" {EXACT_SUMS}" if settings.sends_exact_sums else "")
+        yield NO_PRIVACY
     else:
         yield f"Differential privacy: {statement.guarantee}."
         yield _explain_epsilon(settings.guarantee, can_cost_both_totals(settings))
-    yield from (f"WARNING: {warning}" for warning in kind_of(settings).describe().warnings)
     if secure is None:
         yield "Secure aggregation is off: the parent sees each client's own update."
     else:
@@ -104,7 +103,7 @@ def _explain_epsilon(guarantee: Guarantee, has_both_totals: bool) -> str:
     unit, is_presence = _UNITS[guarantee.unit], guarantee.adjacency == "add-or-remove"
     change = f"adding or removing {unit}" if is_presence else f"replacing {unit}"
     if epsilon > _LARGEST_FACTOR:
-        return f"WARNING: This ε is so large that {change} can make an outcome of the study almost certain."
+        return f"This ε is so large that {change} can make an outcome of the study almost certain."
     factor = math.ceil(10 * math.exp(epsilon)) / 10
     return (
         f"In plain words: {change} makes no outcome of the study more than {factor:,.1f} times as likely, apart from "

@@ -81,20 +81,14 @@ def _list_renamed(client: ClientSettings, settings: FederationSettings) -> dict[
     return {name: own for name, own in own_names.items() if own and own != name}
 
 
-def describe_table(review: TableReview, settings: FederationSettings) -> Iterator[str]:
+def describe_table(review: TableReview) -> Iterator[str]:
     """Yield the table's part of a review. It holds nothing that was counted in the data."""
     table = review.current if review.changes or review.approved is None else review.approved
-    if table is None:
-        yield f"WARNING: The study asks for the table {review.label!r}, which is not offered here."
-    else:
+    if table is not None:
         yield _name_table(review, table)
     if review.renamed:
         pairs = (f"{name!r} from {own!r}" for name, own in review.renamed.items())
         yield f"As client.toml declares, it reads {', '.join(pairs)}."
-    if review.person and settings.guarantee is not None and settings.guarantee.unit == "example":
-        yield f"WARNING: ε protects one row, although a person ({review.person!r}) may have several."
-    if warning := describe_changes(review, settings.name):
-        yield f"WARNING: {warning}."
 
 
 def describe_changes(review: TableReview, study: str) -> str | None:

@@ -1,10 +1,19 @@
 """The ε that a federation guarantees, as every party prints it. If clients share their noise, there are two."""
 
 import math
+from typing import NamedTuple
 
 from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu, if_masks_fail, release_multiplier
 from fedbucket.exchange.masking.numbers import noises
 from fedbucket.exchange.settings import FederationSettings, Guarantee
+
+
+class TotalEpsilon(NamedTuple):
+    """What all rounds of one study cost a client, at one δ. `if_masks_fail` is None unless noise is shared."""
+
+    epsilon: float
+    if_masks_fail: float | None
+    delta: float
 
 
 def promise(settings: FederationSettings) -> str | None:
@@ -48,3 +57,14 @@ def can_cost_both_totals(settings: FederationSettings) -> bool:
 def epsilon_of_both_totals(guarantee: Guarantee) -> float:
     """Return the ε of a unit that is in both the training and the evaluation sums. Each total is μ-GDP."""
     return gaussian_epsilon(math.sqrt(2) * gaussian_mu(guarantee.epsilon, guarantee.delta), guarantee.delta)
+
+
+def state_total_epsilon(settings: FederationSettings) -> TotalEpsilon | None:
+    """Return a study's cost at its own δ, with both totals of an outdated hold-out rule; None without DP."""
+    guarantee = settings.guarantee
+    if guarantee is None:
+        return None
+    if can_cost_both_totals(settings):
+        guarantee = guarantee.model_copy(update={"epsilon": epsilon_of_both_totals(guarantee)})
+    unmasked = epsilon_if_masks_fail(settings.model_copy(update={"privacy": guarantee}))
+    return TotalEpsilon(guarantee.epsilon, unmasked, guarantee.delta)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.sums import State, SumRound, Total
@@ -29,12 +30,17 @@ class Description(NamedTuple):
     Attributes:
         model: what is fitted, as a phrase that starts a sentence.
         disclosures: sentences on what the study reveals besides the model.
-        warnings: sentences on a lack of protection that a person must see before a study is proposed or approved.
+        notices: what a person must see before a study is proposed or approved.
     """
 
     model: str
     disclosures: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
+    notices: tuple[Notice, ...] = ()
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The texts of the notices that are more than notes."""
+        return tuple(list_warning_texts(self.notices))
 
 
 class ModelKind(ABC):
@@ -101,11 +107,6 @@ class ModelKind(ABC):
     @abstractmethod
     def describe(self) -> Description:
         """Return the model in words."""
-
-    @property
-    def reconstruction_warnings(self) -> tuple[str, ...]:
-        """Those of the warnings of `describe`, if it has them, which say that the parent can reconstruct rows."""
-        return ()
 
     @abstractmethod
     def is_fitted(self, store: Store, round_: int) -> bool:

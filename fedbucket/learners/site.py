@@ -12,6 +12,7 @@ from fedbucket.client.data import client_source
 from fedbucket.client.preflight import PreflightResult, RoundTime
 from fedbucket.client.update import Learned
 from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table, TrainSettings
 from fedbucket.exchange.stores import Store
@@ -87,7 +88,7 @@ class Site(ABC, Generic[Model]):
     def check_test_set(self, test: str) -> None:
         """Raise TaskError if models could not be evaluated on `test`."""
 
-    def find_row_dependence(self) -> str | None:
+    def find_row_dependence(self) -> Notice | None:
         """Return how the encoding of one row depends on other rows, which would break the guarantee; None if not."""
         return None
 
@@ -103,7 +104,7 @@ class Site(ABC, Generic[Model]):
         """Return the computing time of a round, by the access's clock; None if it is unknown. Call `check` first."""
         return None
 
-    def list_input_warnings(self) -> list[str]:
+    def list_input_warnings(self) -> list[Notice]:
         """Return why the model suits these inputs poorly. Real rows decide it, so it is only for the site's people."""
         return []
 

@@ -11,6 +11,7 @@ from fedbucket.client.assignment import Learn
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import NotFound, TaskError, TooFewRows
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.stores import ANY_SIZE
 from fedbucket.learners.kind import Functions
@@ -102,6 +103,10 @@ class LocalSites:
             log.warning("the model of %s was not personalised: %s", client, error)
             return {}
         return self._score(model, [client])
+
+    def row_dependence(self, client: str) -> Notice | None:
+        """Return how the task of `client` lets one row affect others."""
+        return self._site(client).find_row_dependence()
 
     def gradient_norms(self, client: str, round_: int, most: int) -> list[float]:
         """Return the gradient norms of at most `most` training examples of `client`, at global model `round_`."""

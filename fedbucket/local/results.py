@@ -19,6 +19,7 @@ from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import find
+from fedbucket.exchange.notices import without_repeats
 from fedbucket.exchange.records import Best, Finished
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import ANY_SIZE
@@ -33,6 +34,7 @@ from fedbucket.local.row_counts import count_local_rows
 from fedbucket.local.tuning import is_near_constant, measure_gradients
 from fedbucket.report import page
 from fedbucket.report.lines import day, privacy_of
+from fedbucket.results.stored_notices import store_notices
 from fedbucket.runs.folder import FederationFolder, RunFolder
 from fedbucket.runs.journal import is_measurable, read_rounds
 
@@ -77,6 +79,7 @@ def write_results(
         summary |= count_local_rows(federation, run, finished.round)
     if ending.learned and not settings.uses_sums:
         summary |= measure_gradients(pool, settings, finished.round) | {"near_constant": is_near_constant(summary)}
+    summary |= _check_guarantee(federation, pool)
     if (best := find(run.parent, str(keys.Best(settings.name)), Best)) is not None:
         run.best_model.write_bytes(run.parent.read(best.model, limit=ANY_SIZE))
         summary["best"] = best.model_dump(include={"round", "metric", "value"}) | {"file": run.best_model.name}
@@ -97,6 +100,18 @@ def write_report(run: RunFolder) -> None:
     """Render report.html from summary.json and rounds.jsonl."""
     summary = json.loads(run.summary.read_text(encoding="utf-8"))
     run.report.write_text(page.render(summary, read_rounds(run.rounds)), encoding="utf-8")
+
+
+def _check_guarantee(federation: FederationFolder, pool: Executor) -> dict[str, Any]:
+    """Return the notices of custom tasks that void the ε of one example. Each is tried at its largest client."""
+    settings = federation.settings
+    if settings.uses_sums or settings.guarantee is None or settings.guarantee.unit != "example":
+        return {}
+    by_size = sorted(settings.roster, key=lambda client: settings.declared(client).examples)
+    by_task = {consent.agreed(federation.clients[client], settings.name).task: client for client in by_size}
+    found = (pool.call("row_dependence", client) for task, client in by_task.items() if task not in BUILT_IN)
+    notices = without_repeats(filter(None, found))
+    return store_notices(notices) if notices else {}
 
 
 def _read_finished(run: RunFolder, settings: FederationSettings) -> Finished:

@@ -33,6 +33,7 @@ from fedbucket.local.simulation import MemoryRun
 from fedbucket.local.simulator import Simulator
 from fedbucket.operations.retention import list_working_files, remove_files
 from fedbucket.operations.start import describe_learned_columns
+from fedbucket.operations.study_notices import list_study_notices
 from fedbucket.runs.folder import FederationFolder, RunFolder, read_folder
 from fedbucket.runs.journal import read_rounds
 from fedbucket.runs.lock import lock_run
@@ -107,8 +108,9 @@ def run_federation(
         progress.note(learned)
     for warning in unused_settings(settings):
         log.warning("warning: %s", warning)
-    for warning in () if has_started else warn_of_superseded(settings):
-        progress.note(f"warning: {warning}")
+    for notice in () if has_started else (*warn_of_superseded(settings), *list_study_notices(settings)):
+        if notice.severity != "danger":  # the results state the lack of privacy, once
+            progress.note(notice.line)
     is_variant = path != Path("runs", settings.name).resolve()
     if settings.guarantee is not None and is_variant and not has_started and not charge_ledgers:
         progress.note("this run has its own privacy ledgers: the ε of all runs on the same data adds up")

@@ -3,13 +3,17 @@
 from typing import Literal
 
 from fedbucket.exchange.documents import Document
+from fedbucket.exchange.notices import Notice
+from fedbucket.wording import sentence
 
 Ratio = Literal["odds ratio", "rate ratio", "hazard ratio"]
-WARNING = "Warning: "  # starts a note that is one
-WEIGHTED_ROWS = (
-    "this study uses the private method of version 1, which weights rows by their inputs. Unless the model is exactly "
-    "right, its estimates differ from those of the pooled rows, and its intervals often miss these. Run a new study "
-    "with version = 3 and rounds = 25"
+WARNING = "Warning: "  # starts a note that repeats a notice
+WEIGHTED_ROWS = Notice(
+    "biased-method",
+    "This study uses the private method of version 1, which weights rows by their inputs.",
+    "Unless the model is exactly right, its estimates differ from those of the pooled rows, and its intervals often "
+    "miss these.",
+    "Run a new study with version = 3 and rounds = 25.",
 )
 _NAMED = 8  # terms or columns in a sentence
 
@@ -68,6 +72,12 @@ class Estimates(Document):
     dispersion: float | None = None
     spreads: dict[str, float] = {}  # noqa: RUF012 - pydantic copies it
     curve_rows: dict[str, float] = {}  # noqa: RUF012
+
+    def split_notes(self) -> tuple[tuple[str, ...], list[Notice]]:
+        """Return the plain notes, and the warnings among them. A summary before 0.4.0 has these nowhere else."""
+        remarks = tuple(note for note in self.notes if not note.startswith(WARNING))
+        warnings = (sentence(note.removeprefix(WARNING)) for note in self.notes if note not in remarks)
+        return remarks, [Notice("recorded", warning) for warning in warnings]
 
 
 def list_some(names: list[str]) -> str:

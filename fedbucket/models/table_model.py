@@ -11,10 +11,12 @@ from numpy.typing import NDArray
 
 from fedbucket.exchange.errors import InvalidTensorFile, TaskError
 from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.settings import Category, Table
 from fedbucket.models.explanation import Explanation
 from fedbucket.models.frames import frame_blocks
 from fedbucket.models.input_check import InputCheck
+from fedbucket.results.stored_notices import store_notices
 from fedbucket.tables.columns import Columns, Parsed, parse_block
 from fedbucket.tables.encoding import Floats, ends
 from fedbucket.tables.reading import Block
@@ -42,7 +44,7 @@ class TableModel:
         predictor: computes the outputs of parsed rows.
         privacy: the privacy statement.
         is_fitted: whether any fitting round was completed. Otherwise the model refuses to predict.
-        warnings: what to know before relying on it.
+        notices: what to know before relying on it.
         evaluation: its noised metrics on the clients' held-out rows; None for a model without them.
         federation: the federation or study that its file names, if any.
         is_row_independent: whether no bit of a row's outputs depends on the rows that are scored with it.
@@ -55,7 +57,7 @@ class TableModel:
     predictor: Predictor
     privacy: str
     is_fitted: bool
-    warnings: tuple[str, ...] = ()
+    notices: tuple[Notice, ...] = ()
     evaluation: Any = None
     federation: str | None = field(default=None, kw_only=True)
     is_row_independent: ClassVar[bool] = False
@@ -105,10 +107,15 @@ class TableModel:
         return None
 
     @property
+    def warnings(self) -> tuple[str, ...]:
+        """The texts of the notices that are more than notes."""
+        return tuple(list_warning_texts(self.notices))
+
+    @property
     def results(self) -> dict[str, Any]:
         """What the model's file records about it, as fields of summary.json."""
         evaluation = {} if self.evaluation is None else {"evaluation": self.evaluation.model_dump(mode="json")}
-        return evaluation | {"model_warnings": list(self.warnings)}
+        return evaluation | store_notices(self.notices)
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:

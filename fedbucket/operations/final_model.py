@@ -15,7 +15,7 @@ from fedbucket.exchange.visible import visible
 from fedbucket.files import replacing
 from fedbucket.learners.kinds import kind_of
 from fedbucket.report.reader import read_findings
-from fedbucket.report.text import describe_answer
+from fedbucket.report.text import one_line
 
 log = logging.getLogger(__name__)
 
@@ -75,5 +75,9 @@ def _save_final(settings: FederationSettings, folder: Path, parent: Store, finis
             with replacing(file) as draft:
                 draft.write_bytes(content)
     log.info("%s: the final model is saved in %s", settings.name, path)
-    for line in describe_answer(read_findings(settings, kind.read_results(parent, finished.round))):
-        log.log(logging.WARNING if line.startswith("warning") else logging.INFO, "%s: %s", settings.name, line)
+    findings = read_findings(settings, kind.read_results(parent, finished.round))
+    for text in filter(None, [findings.answer, *findings.context]):
+        log.info("%s: %s", settings.name, one_line(str(text)))
+    for notice in findings.notices:
+        level = logging.INFO if notice.severity == "note" else logging.WARNING
+        log.log(level, "%s: %s", settings.name, one_line(notice.line))

@@ -4,19 +4,20 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import redirect_stdout
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Literal
 
 from fedbucket.deployment.sites import open_site
 from fedbucket.exchange.errors import FedbucketError, SettingsError, StoreError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
 from fedbucket.exchange.task_files import main_module
 from fedbucket.extras import require_extra
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.learners.site import Site, SiteAccess
-from fedbucket.wording import duration
+from fedbucket.wording import duration, sentence
 
 Outcome = Literal["passed", "refused", "not run"]
 _LOCAL_FAULTS = (ImportError, OSError, SettingsError, StoreError)  # a missing library, file, device or permission
@@ -29,12 +30,18 @@ class Preflight:
     Attributes:
         messages: the notes of a task that passed, or the reason for another outcome.
         round_seconds, total_seconds: the estimated computing time of one round and of all; None if it is unknown.
+        notices: what a person must know before deciding. The messages have their texts.
     """
 
     outcome: Outcome
     messages: list[str]
     round_seconds: float | None = None
     total_seconds: float | None = None
+    notices: tuple[Notice, ...] = ()
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the field `preflight` of `check --json`."""
+        return asdict(self) | {"notices": [notice.to_json() for notice in self.notices]}
 
     def describe(self) -> Iterator[str]:
         """Yield lines for a terminal."""
@@ -48,6 +55,7 @@ class Preflight:
             yield from (f"note: {note}" for note in self.messages)
         else:
             yield f"preflight {self.outcome}: {'; '.join(self.messages)}"
+        yield from (line for notice in self.notices for line in notice.snippet_lines)
 
 
 def run_preflight(
@@ -90,13 +98,20 @@ def run_preflight(
 
 
 def _check_and_time(site: Site[Any]) -> Preflight:
-    notes, estimate = site.check().notes, site.estimate_round()
-    if estimate is None:
-        return Preflight("passed", notes)
-    seconds, deadline = float(f"{estimate.seconds:.2g}"), site.settings.round.deadline
-    if seconds > deadline:
-        notes = [*notes, f"a round may take longer than round.deadline, {duration(deadline)}: agree on a later one"]
-    return Preflight("passed", [*notes, *estimate.notes], seconds, round(seconds * site.settings.rounds, 3))
+    notes, guarantee = site.check().notes, site.settings.guarantee
+    dependence = site.find_row_dependence() if guarantee is not None and guarantee.unit == "example" else None
+    if dependence is not None:
+        return Preflight("refused", [str(dependence)], notices=(dependence,))
+    estimate, deadline = site.estimate_round(), site.settings.round.deadline
+    seconds = total = None
+    if estimate is not None:
+        seconds = float(f"{estimate.seconds:.2g}")
+        total = round(seconds * site.settings.rounds, 3)
+        if seconds > deadline:
+            notes = [*notes, f"a round may take longer than round.deadline, {duration(deadline)}: agree on a later one"]
+        notes = [*notes, *estimate.notes]
+    notices = tuple(Notice("task-remark", "The trial of the task has a remark.", sentence(note)) for note in notes)
+    return Preflight("passed", notes, seconds, total, notices)
 
 
 def _is_local_fault(error: BaseException | None) -> bool:

@@ -12,13 +12,14 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import list_member_lists
 from fedbucket.exchange.errors import DifferentContent, SettingsError
 from fedbucket.exchange.model_file import read_model_file
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import FederationSettings, differences
 from fedbucket.exchange.settings.releases import required_version
 from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.sums.plans import describe_plan, forecast_study, unused_settings
+from fedbucket.learners.sums.plans import describe_plan
 
 log = logging.getLogger(__name__)
 
@@ -69,19 +70,10 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
     return describe_noise(settings, layout.count_floating(weights))
 
 
-def list_forecasts(settings: FederationSettings, model: bytes, event_rate: float | None = None) -> list[str]:
-    """Return the part of `describe_noise_level` that could change the decision to start; raises as that does.
-
-    Args:
-        event_rate: the expected share of rows with the outcome, instead of the one that a forecast assumes.
-    """
-    description = describe_noise_level(settings, model)
-    if settings.uses_sums:
-        assumed, stated = (forecast_study(settings, rate).warnings for rate in (None, event_rate))
-        lines = (description or "").splitlines()[1:]  # the first line lists the rounds
-        others = [line for line in lines if line.removeprefix("warning: ") not in assumed]
-        return [*others, *(f"warning: {warning}" for warning in stated)]
-    return list_noise_warnings(settings, layout.count_floating(layout.load(model)))
+def check_noise(settings: FederationSettings, model: bytes) -> list[Notice]:
+    """Return why the noise will spoil a task's model of this size; raises as `describe_noise_level` does."""
+    describe_noise_level(settings, model)
+    return [] if settings.uses_sums else list_noise_warnings(settings, layout.count_floating(layout.load(model)))
 
 
 def describe_absences(settings: FederationSettings) -> str:
@@ -159,8 +151,6 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> list[str]
     """
     if problem := describe_learned_columns(settings):
         raise SettingsError(settings.name, [problem])
-    for warning in unused_settings(settings):
-        log.warning("warning: %s", warning)
     if settings.study is None and list_member_lists(store, settings.name):
         raise SettingsError("name", [f"{settings.name} is a consortium in {store.url}: choose another name"])
     try:

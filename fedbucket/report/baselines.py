@@ -1,9 +1,11 @@
 """A local run's comparison with its baselines, and its metrics by round, as parts of a result."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.report.facts import Run
 from fedbucket.results.comparison import Result, metric_order
 from fedbucket.results.exhibits import CI, Axis, Exhibit, Figure, Mark, RoundsPlot, Row, Table
@@ -15,8 +17,11 @@ from fedbucket.wording import SPACE, count, gained, label, metric, model_label, 
 
 _MODELS = ("federated", "alone", "pooled", "constant", "personalized")
 _BY_CLIENT = ("constant", "alone", "federated", "personalized", "pooled")
-_NEAR_CONSTANT = "The model is not clearly better than the constant baseline, so it has learned little or nothing."
-_UNDER_NOISE = " Train fewer weights, or tune {section}.learning_rate and privacy.clip_norm on public data."
+_NEAR_CONSTANT = Notice(
+    "no-better-than-constant",
+    "The model is not clearly better than the constant baseline, so it has learned little or nothing.",
+)
+_UNDER_NOISE = "Train fewer weights, or tune {section}.learning_rate and privacy.clip_norm on public data."
 _OWN_ROWS = "the sites' own held-out rows"
 _OUTSIDE_EPSILON = "The figures in this table have no noise, and are outside the privacy guarantee."
 _POINTS = "Differences in accuracy are in percentage points."
@@ -38,24 +43,24 @@ def present_comparison(run: Run, summary: Mapping[str, Any]) -> StudyResult:
         exhibits = [_tabulate_means(run, name), by_client[0], *_list_test_tables(run), *_plot_rounds(run)]
         context = [*_count_ties(run, name), *_count_clear_gains(run, name), *([str(answer)] if run.results else [])]
         answer = _answer_for_own_rows(run, name)
-    warnings = [_warn_of_constant(summary)] if summary.get("near_constant") else []
+    notices = [_warn_of_constant(summary)] if summary.get("near_constant") else []
     gradients = [_tabulate_gradients(summary["gradients"])] if summary.get("gradients") else []
     return StudyResult(
         title="",
         answer=answer,
         context=tuple(context),
-        warnings=tuple(warnings),
+        notices=tuple(notices),
         exhibits=tuple(exhibits),
         details=(*by_client[1:], *gradients),
         methods=tuple(_describe_methods(run)),
     )
 
 
-def _warn_of_constant(summary: Mapping[str, Any]) -> str:
+def _warn_of_constant(summary: Mapping[str, Any]) -> Notice:
     if not summary.get("gradients"):
         return _NEAR_CONSTANT
     strategy = mapping(mapping(summary.get("settings")).get("strategy"))
-    return _NEAR_CONSTANT + _UNDER_NOISE.format(section="strategy" if "tau" in strategy else "train")
+    return replace(_NEAR_CONSTANT, remedy=_UNDER_NOISE.format(section="strategy" if "tau" in strategy else "train"))
 
 
 def _leads_with_own_rows(run: Run) -> bool:

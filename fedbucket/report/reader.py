@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from fedbucket.exchange.notices import Notice, without_repeats
 from fedbucket.exchange.promise import can_cost_both_totals, epsilon_of_both_totals
 from fedbucket.exchange.settings import FederationSettings, validate
 from fedbucket.learners.kinds import kind_of
@@ -16,11 +17,12 @@ from fedbucket.results.exhibits import Exhibit, LinePlot, Table
 from fedbucket.results.flow import Flow, build_flow, read_counts
 from fedbucket.results.lenient import names
 from fedbucket.results.names import Names
-from fedbucket.results.privacy import Privacy, read_privacy
+from fedbucket.results.privacy import NO_COLLUSION, Privacy, read_privacy
 from fedbucket.results.rounding import LARGEST_UNSAFE, UNSAFE
+from fedbucket.results.stored_notices import read_notices
 from fedbucket.results.stored_tables import tables_in
 from fedbucket.results.study import Answer, StudyResult
-from fedbucket.wording import count, full_stop, sentence, some
+from fedbucket.wording import count, sentence, some
 
 _SMALL_COUNTS = f"{UNSAFE} An exact count from 1 to {LARGEST_UNSAFE} can identify someone, and is unsafe to publish."
 
@@ -35,16 +37,15 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
     """
     run, settings = read(summary, rounds), read_settings(summary)
     own = StudyResult("Federated model") if settings is None else read_findings(settings, summary, not run.is_unfitted)
-    compared, privacy = present_comparison(run, summary), _read_privacy(run, settings)
+    compared = present_comparison(run, summary)
+    privacy = _qualify_guarantee(state_privacy(run.privacy, settings), own.notices)
     clipped = kind_of(settings).list_clipped_columns() if settings else []
     result = replace(
         own,
         answer=_choose_answer(run, own, compared),
         context=(*own.context, *_list_further(run, own, compared)) if run.finished else (),
-        warnings=tuple(
-            dict.fromkeys(
-                [*_list_run_warnings(run, own.flow is not None), *own.warnings, *compared.warnings, *privacy.warnings]
-            )
+        notices=without_repeats(
+            [*_list_run_warnings(run, own.flow is not None), *own.notices, *compared.notices, *privacy.notices]
         ),
         exhibits=(*own.exhibits, *compared.exhibits),
         details=(*own.details, *compared.details),
@@ -58,7 +59,7 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
         ),
         privacy=privacy,
     )
-    return result if run.finished else replace(result, warnings=(*_list_interim(run, result), *result.warnings))
+    return result if run.finished else replace(result, notices=(*_list_interim(run, result), *result.notices))
 
 
 def read_settings(summary: Mapping[str, Any]) -> FederationSettings | None:
@@ -76,8 +77,6 @@ def read_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fi
     if not is_fitted:
         result = replace(result, answer=None, context=(), methods=())
     row_flow = fields.get("row_flow") or {}
-    warnings = [*names(fields.get("model_warnings")), row_flow.get("warning"), *names(row_flow.get("site_warnings"))]
-    warnings += result.warnings
     flow = None
     if row_flow:
         notes = [note for table in stored if table.name == "row-flow" for note in table.notes]
@@ -85,12 +84,30 @@ def read_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fi
     absences = [exhibit for table in stored if table.name == "missing-sites" for exhibit in table.present()]
     result = replace(
         result,
-        warnings=tuple(dict.fromkeys(full_stop(warning) for warning in warnings if warning)),
+        notices=without_repeats([*read_notices(fields), *_list_flow_notices(row_flow), *result.notices]),
         details=(*result.details, *absences),
         data=(*result.data, *(table.data for table in stored)),
         flow=flow,
     )
     return _mark_small_counts(result)
+
+
+def _list_flow_notices(row_flow: Mapping[str, Any]) -> Iterator[Notice]:
+    if row_flow.get("warning"):
+        yield Notice("missing-sites", row_flow["warning"])
+    yield from (Notice("rows-left-out", text) for text in names(row_flow.get("site_warnings")))
+
+
+def _qualify_guarantee(privacy: Privacy, notices: Sequence[Notice]) -> Privacy:
+    """Return a guarantee that says beside its ε if a notice voids it."""
+    if not privacy.is_private or all(notice.severity != "danger" for notice in notices):
+        return privacy
+    reason = "because the task does not treat each row by itself"
+    return replace(
+        privacy,
+        brief=f"{privacy.brief}, which does not hold, {reason}",
+        sentence=f"The noise was calibrated to {privacy.brief}. That guarantee does not hold, {reason}.",
+    )
 
 
 def _choose_answer(run: Run, own: StudyResult, compared: StudyResult) -> Answer | None:
@@ -110,35 +127,40 @@ def _list_further(run: Run, own: StudyResult, compared: StudyResult) -> Iterator
     yield from compared.context
 
 
-def _list_run_warnings(run: Run, has_flow: bool) -> Iterator[str]:
+def _list_run_warnings(run: Run, has_flow: bool) -> Iterator[Notice]:
     if run.warning:
-        yield run.warning
+        yield Notice("abnormal-ending", run.warning)
     if run.rounds and run.trained and not has_flow and is_incomplete(run):
-        yield rounds_reading(run)
+        yield Notice("missing-sites", rounds_reading(run))
     if run.not_taking_part:
-        yield f"{sentence('; '.join(run.not_taking_part))}."
+        yield Notice("missing-sites", f"{sentence('; '.join(run.not_taking_part))}.")
     if run.privacy.get("mechanism") not in (None, "none") and run.shares_metrics_openly:
-        yield 'Clients also shared metrics without noise, outside the guarantee: metrics.share = "open".'
+        yield Notice(
+            "open-metrics", 'Clients also shared metrics without noise, outside the guarantee: metrics.share = "open".'
+        )
 
 
-def _list_interim(run: Run, result: StudyResult) -> Iterator[str]:
+def _list_interim(run: Run, result: StudyResult) -> Iterator[Notice]:
     if result.exhibits:
-        yield f"{ending(run)}. These figures will change, and are not for publication."
+        yield Notice("unfinished", f"{ending(run)}.", "These figures will change, and are not for publication.")
 
 
-def _read_privacy(run: Run, settings: FederationSettings | None) -> Privacy:
+def state_privacy(stated: Mapping[str, Any], settings: FederationSettings | None) -> Privacy:
+    """Return the guarantee in the field `privacy` of a summary, with what the settings take away from it."""
     units = {"client": "site"}
     if settings is not None and settings.table is not None:
         units |= {"example": "row", "person": Names(settings).noun}
     if settings is None or settings.guarantee is None:
-        return read_privacy(run.privacy, units)
+        return read_privacy(stated, units)
     true_bound = epsilon_of_both_totals(settings.guarantee) if can_cost_both_totals(settings) else None
-    privacy = read_privacy(run.privacy, units, true_bound)
+    privacy = read_privacy(stated, units, true_bound)
+    if settings.secure_aggregation is not None and not settings.secure_aggregation.colluding:
+        privacy = replace(privacy, notices=(*privacy.notices, NO_COLLUSION))
     if settings.table is None or not settings.table.learned or not kind_of(settings).has_model:
         return privacy
     learned = f"The ranges and levels of {some(settings.table.learned)} were taken from the data, outside the guarantee"
-    warnings = (*privacy.warnings, f"{learned} (table.learned).")
-    return replace(privacy, sentence=f"{privacy.sentence} {learned}.", warnings=warnings)
+    notices = (*privacy.notices, Notice("learned-schema", f"{learned} (table.learned)."))
+    return replace(privacy, sentence=f"{privacy.sentence} {learned}.", notices=notices)
 
 
 def _mark_small_counts(result: StudyResult) -> StudyResult:
@@ -155,8 +177,8 @@ def _mark_small_counts(result: StudyResult) -> StudyResult:
     warning = (
         f"Counts from 1 to {LARGEST_UNSAFE}, marked with {UNSAFE}, can identify someone and are unsafe to publish."
     )
-    warnings = (*result.warnings, warning) if is_marked else result.warnings
-    return replace(result, exhibits=exhibits, details=details, flow=flow, warnings=warnings)
+    notices = (*result.notices, Notice("small-counts", warning)) if is_marked else result.notices
+    return replace(result, exhibits=exhibits, details=details, flow=flow, notices=notices)
 
 
 def _has_small_count(exhibit: Exhibit) -> bool:

@@ -5,9 +5,11 @@ from collections.abc import Iterator, Sequence
 from textwrap import wrap
 from unicodedata import east_asian_width
 
+from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.visible import visible
 from fedbucket.results.exhibits import Row, Table
 from fedbucket.results.study import StudyResult
+from fedbucket.wording import count
 
 COLUMNS = 100
 _NOT_IN_XML = re.compile("[\ud800-\udfff\ufffe\uffff]")
@@ -32,8 +34,15 @@ def wrap_line(text: str, indent: str = "") -> list[str]:
 
 
 def list_warnings(result: StudyResult) -> list[str]:
-    """Return one line for each warning."""
-    return [f"warning: {one_line(warning)}" for warning in result.warnings]
+    """Return one line for each notice, and those of its snippet."""
+    return [one_line(line) for notice in result.notices for line in (notice.line, *notice.snippet_lines)]
+
+
+def mark_notices(notices: Sequence[Notice]) -> list[str]:
+    """Return what an overview puts beside an answer: the number of its warnings, and each note."""
+    warnings = len(list_warning_texts(notices))
+    marks = [f"see {count(warnings, 'warning')} in the report"] if warnings else []
+    return marks + [notice.sentence.removesuffix(".") for notice in notices if notice.severity == "note"]
 
 
 def describe_answer(result: StudyResult) -> list[str]:

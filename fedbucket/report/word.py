@@ -32,10 +32,10 @@ def write_document(result: StudyResult, title: str) -> bytes:
         paragraph = document.add_paragraph(plain_text(result.answer.before))
         paragraph.add_run(plain_text(result.answer.key)).bold = True
         paragraph.add_run(plain_text(" ".join([result.answer.after, *result.context])))
-    for warning in result.warnings:
+    for notice in result.notices:
         paragraph = document.add_paragraph()
-        paragraph.add_run("Warning: ").bold = True
-        paragraph.add_run(plain_text(warning))
+        paragraph.add_run(f"{notice.label.capitalize()}: ").bold = True
+        paragraph.add_run(plain_text("\n".join([str(notice), *notice.snippet])))
     document.add_heading("Methods", 2)
     document.add_paragraph(plain_text(" ".join(result.methods)))
     for number, table in enumerate(tables, start=1):

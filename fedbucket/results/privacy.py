@@ -4,12 +4,18 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.results.lenient import mapping, number
 from fedbucket.results.rounding import format_spent
 from fedbucket.wording import WITHOUT_NOISE, series, short, some
 
 INCOMPLETE = "The summary lacks its ε, unit or δ, and none means anything without the others."
 WEAK_EPSILON = 10.0  # beyond it, an outcome can become tens of thousands of times as likely
+NO_COLLUSION = Notice(
+    "no-collusion",
+    "No collusion is allowed for.",
+    "Secure aggregation can fail if one member works with the coordinator, or loses its key.",
+)
 _NOT_RECORDED = "not recorded: assume that there was none"
 
 
@@ -20,13 +26,13 @@ class Privacy:
     Attributes:
         brief: ε with its unit and δ, as a phrase.
         sentence: the same for the methods paragraph.
-        warnings: why the guarantee is weaker than it looks.
+        notices: why the guarantee is weaker than it looks.
     """
 
     is_private: bool
     brief: str
     sentence: str
-    warnings: tuple[str, ...] = ()
+    notices: tuple[Notice, ...] = ()
 
 
 def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true_bound: float | None = None) -> Privacy:
@@ -43,7 +49,7 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
         return Privacy(False, brief, "No differential privacy was applied.")
     epsilon, delta = number(privacy.get("epsilon")), number(privacy.get("delta"))
     if epsilon is None or delta is None or not privacy.get("unit"):
-        return Privacy(True, INCOMPLETE, INCOMPLETE, (INCOMPLETE,))
+        return Privacy(True, INCOMPLETE, INCOMPLETE, (Notice("unstated-privacy", INCOMPLETE),))
     unit = unit_names.get(privacy["unit"], str(privacy["unit"]))
     change = "replacing" if privacy.get("adjacency") == "replace-one" else "adding or removing"
     whose = "all data of one site" if privacy["unit"] == "client" else f"one {unit} at one site"
@@ -55,28 +61,32 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
     if (unmasked := number(privacy.get("epsilon_if_masks_fail"))) is not None:
         brief += f" (ε = {format_spent(unmasked)} if secure aggregation fails)"
         sentence += f" (ε = {format_spent(unmasked)} if secure aggregation failed)"
-    warnings = _list_warnings(privacy, epsilon)
+    notices = _list_notices(privacy, epsilon)
     if true_bound is not None:
         limit = (
             f"under its outdated hold-out rule, the true bound is ε = {format_spent(true_bound)} for the same "
             "unit and δ"
         )
-        sentence, warnings = f"{sentence}; {limit}", (*warnings, f"This study's ε is understated: {limit}.")
-    return Privacy(True, brief, f"{sentence}.", warnings)
+        sentence = f"{sentence}; {limit}"
+        notices += (Notice("outdated-holdout", f"This study's ε is understated: {limit}."),)
+    return Privacy(True, brief, f"{sentence}.", notices)
 
 
-def _list_warnings(privacy: Mapping[str, Any], epsilon: float) -> tuple[str, ...]:
+def _list_notices(privacy: Mapping[str, Any], epsilon: float) -> tuple[Notice, ...]:
     spent = [
         number(mapping(ledger).get("epsilon_spent")) or 0.0 for ledger in mapping(privacy.get("by_client")).values()
     ]
-    warnings = []
+    notices = []
     if max([epsilon, *spent]) > WEAK_EPSILON:
-        warnings.append("A privacy budget above 10 is a weak guarantee in the worst case.")
+        notices.append(Notice("weak-epsilon", "A privacy budget above 10 is a weak guarantee in the worst case."))
     devices = mapping(privacy.get("unshown_devices"))
     if devices and privacy["unit"] == "example":
         kinds = series(sorted({str(device) for device in devices.values()}))
-        warnings.append(
-            f"{some(sorted(devices))} computed on {kinds}, where it has not been shown that one row leaves the "
-            "rounding of others alone: the guarantee assumes that."
+        notices.append(
+            Notice(
+                "unverified-device",
+                f"{some(sorted(devices))} computed on {kinds}, where it has not been shown that one row leaves the "
+                "rounding of others alone: the guarantee assumes that.",
+            )
         )
-    return tuple(warnings)
+    return tuple(notices)

@@ -144,6 +144,14 @@ def format_p(p_value: float) -> str:
     return f"{p_value:.3f}" if p_value < 0.0995 else f"{p_value:.2f}"
 
 
+def round_epsilon(epsilon: float) -> float:
+    """Return a computed ε, rounded up to three significant digits. The margin of a calibration does not show."""
+    if not 0 < epsilon < math.inf:
+        return epsilon
+    decimals = 2 - math.floor(math.log10(epsilon))
+    return round(math.ceil(epsilon * 10.0**decimals - 1e-4) / 10.0**decimals, decimals)
+
+
 def format_spent(epsilon: float) -> str:
     """Return a computed ε, rounded up to one decimal."""
     return f"{math.ceil(10 * epsilon - 1e-6) / 10:.1f}"

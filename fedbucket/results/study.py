@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.results.exhibits import Exhibit, Table
 from fedbucket.results.flow import Flow
 from fedbucket.results.intervals import Estimate
@@ -30,7 +31,7 @@ class StudyResult:
         title: what kind of result it is, such as "Odds ratios".
         answer: None if there is no result yet, or none at all.
         context: sentences below the answer.
-        warnings: everything that qualifies the answer. Outputs show them beside it.
+        notices: everything that qualifies the answer. Outputs show them beside it.
         exhibits: the tables and figures for a paper. The first table is the one that a terminal shows.
         details: further tables and figures, which a page folds.
         methods: the sentences of the methods paragraph.
@@ -42,7 +43,7 @@ class StudyResult:
     title: str
     answer: Answer | None = None
     context: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
+    notices: tuple[Notice, ...] = ()
     exhibits: tuple[Exhibit, ...] = ()
     details: tuple[Exhibit, ...] = ()
     methods: tuple[str, ...] = ()
@@ -51,6 +52,11 @@ class StudyResult:
     last_stage: str = "Analysed"
     flow: Flow | None = None
     privacy: Privacy | None = None
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The texts of the notices that are more than notes."""
+        return tuple(list_warning_texts(self.notices))
 
     def list_tables(self, with_details: bool = False) -> Iterator[Table]:
         """Yield the tables among the exhibits, and then those among the details."""

@@ -9,6 +9,7 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import InvalidTensorFile, NotFound, TaskError
 from fedbucket.exchange.model_file import PERSONALIZED, TableModelFile, read_model_file
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.public import FINAL, read_settings
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, read_client, read_federation, validate
 from fedbucket.exchange.settings.reading import read_toml
@@ -143,4 +144,4 @@ def _build_model(data: bytes, source: str, settings: FederationSettings | None, 
     if FINAL in metadata or "round" not in metadata:
         return model
     unfinished = f"This is model {metadata['round']} of the federation and not its final model."
-    return replace(model, warnings=(unfinished, *model.warnings))
+    return replace(model, notices=(Notice("unfinished", unfinished), *model.notices))

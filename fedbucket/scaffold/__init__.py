@@ -11,6 +11,7 @@ import numpy as np
 
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import check_identifier
+from fedbucket.learners.proposals.defaults import FEWEST_MASKED
 from fedbucket.scaffold.templates import PRIVATE_WITHOUT_TEMPLATE, TEST_SET, Kind, PrivateSettings
 
 DEFAULT_SITES, MOST_SITES = 3, len(ascii_lowercase)
@@ -41,7 +42,7 @@ def new_federation(
     Raises:
         SettingsError: the folder exists, its name cannot be a federation's, or the template cannot be private.
     """
-    from fedbucket.scaffold.protection import FEWEST_MASKED, create_keys  # these import this module
+    from fedbucket.scaffold.protection import create_keys  # these import this module
     from fedbucket.scaffold.task_privacy import protect_task
 
     check_identifier(path.name)

@@ -3,25 +3,32 @@
 import os
 import re
 import tempfile
+import tomllib
 import unicodedata
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 
 from fedbucket.client.data import data_source
 from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.exchange.errors import RequestError, SettingsError, TaskError
-from fedbucket.exchange.settings import FileFormat, Table, check_identifier
-from fedbucket.exchange.settings.table import NEWEST_METHOD
+from fedbucket.exchange.settings import FederationSettings, FileFormat, Table, check_identifier, validate
 from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.learners.kinds import kind_named
+from fedbucket.learners.proposals.defaults import DEADLINE, can_mask, choose_epsilon, choose_methods, choose_unit
 from fedbucket.learners.proposals.labels import add_labels, describe_changed_units
 from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.scaffold import fill
-from fedbucket.scaffold.protection import DEFAULT_EPSILON, FEWEST_MASKED, create_keys, format_client, format_privacy
+from fedbucket.scaffold.protection import (
+    DEFAULT_EPSILON,
+    format_client,
+    format_privacy,
+    generate_keys,
+    write_keys,
+)
 from fedbucket.scaffold.section import section
 from fedbucket.tables.checking import Checked, check
 from fedbucket.tables.columns import read_split
@@ -36,6 +43,32 @@ from fedbucket.wording import count
 
 _QUORUM = 2
 _RATES = {"classification": 4.0, "regression": 0.75}  # these steps do not overshoot on rows of norm at most 1
+
+
+@dataclass(frozen=True)
+class Trial:
+    """A federation's folder that is not written yet.
+
+    Attributes:
+        files: their content, by their paths in the folder.
+        private_keys: each client's masking key.
+    """
+
+    folder: Path
+    proposal: Proposal
+    files: Mapping[str, bytes] = field(repr=False)
+    private_keys: Mapping[str, str] = field(repr=False)
+
+    @property
+    def settings(self) -> FederationSettings:
+        """The settings in its federation.toml; raises SettingsError."""
+        content = tomllib.loads(self.files["federation.toml"].decode())
+        return validate(FederationSettings, content, str(self.folder / "federation.toml"))
+
+    def write(self) -> list[Path]:
+        """Create the folder, and return its files; raises SettingsError if it exists."""
+        _require_new(self.folder)
+        return [*_write_files(self.folder, self.files), *write_keys(self.folder / "clients", self.private_keys)]
 
 
 def federation_from(
@@ -75,25 +108,34 @@ def write_federation(
     path: Path, files: Sequence[Path | str], request: ModelRequest, scope: Scope, epsilon: float | None
 ) -> tuple[list[Path], Proposal]:
     """Do the same as `federation_from` for a request of any kind. `epsilon` decides whether the study is private."""
+    trial = draft_trial(path, files, request, replace(scope, is_private=epsilon is not None), epsilon)
+    return trial.write(), trial.proposal
+
+
+def draft_trial(
+    path: Path, files: Sequence[Path | str], request: ModelRequest, scope: Scope, epsilon: float | None = None
+) -> Trial:
+    """Return the folder that `federation_from` would write. A private study's `epsilon` defaults to its kind's."""
     check_identifier(path.name)
-    if path.exists():
-        raise SettingsError(str(path), ["already exists; expected a new folder"])
-    scope, clients = replace(scope, is_private=epsilon is not None), _name_clients(files)
+    _require_new(path)
+    clients = _name_clients(files)
     with tempfile.TemporaryDirectory() as cache:
         sites = Sites([data_source(Path(), file, Path(cache)) if isinstance(file, str) else file for file in files])
         proposal = _propose(sites, request, scope.matched_with(sites.names))
         sources = dict(zip(clients, sites.sources, strict=True))
         checked = {client: _check_site(client, source, proposal.table) for client, source in sources.items()}
         without_rows = _find_sites_without_rows(sources, checked, proposal.table)
-    unit = "person" if proposal.table.person and proposal.table.uses_sums and scope.is_private else "example"
+    model = proposal.table.model
+    epsilon = (epsilon or choose_epsilon(model)) if scope.is_private else None
+    unit = choose_unit(scope.is_private and bool(proposal.table.person), model)
     examples = {name: declared_examples(file, checked[name], proposal.table, unit) for name, file in clients.items()}
     table = request.adapt_to_roster(proposal.table, examples, scope.is_private)
     doubtful = dict(proposal.doubtful)
     for name, doubt in _describe_copies(checked, table).items():
         doubtful[name] = f"{doubtful[name]}. It also {doubt}" if name in doubtful else doubt
     proposal = replace(proposal, table=table, without_rows=without_rows, doubtful=doubtful)
-    is_masked = kind_named(table.model).proposes_masks and not table.per_site and len(clients) >= FEWEST_MASKED
-    public_keys = create_keys(path / "clients", list(clients)) if is_masked else {}
+    is_masked = kind_named(table.model).proposes_masks and can_mask(len(clients), table.per_site)
+    private_keys, public_keys = generate_keys(list(clients)) if is_masked else ({}, {})
     rounds = request.count_rounds(table, scope.is_private)
     contents = {
         "federation.toml": _format_federation(path.name, proposal, rounds, examples, epsilon, unit, public_keys),
@@ -108,8 +150,12 @@ def write_federation(
         declaration = format_declaration(_complete_declaration(sources[client], table, lost))
         text = format_client(path.name, client, toml_value(data), epsilon, unit, is_masked)
         contents[f"clients/{client}.toml"] = text + (declaration and f"\n# How this file is written.\n{declaration}")
-    written = _write_files(path, {name: text.encode() for name, text in contents.items()} | request.files)
-    return [*written, *(path / f"clients/{client}.key" for client in public_keys)], proposal
+    return Trial(path, proposal, {name: text.encode() for name, text in contents.items()} | request.files, private_keys)
+
+
+def _require_new(folder: Path) -> None:
+    if folder.exists():
+        raise SettingsError(str(folder), ["already exists; expected a new folder"])
 
 
 def _write_files(folder: Path, contents: Mapping[str, bytes]) -> list[Path]:
@@ -125,23 +171,15 @@ def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> Proposal:
     for folder in filter(has_images, folders):
         raise TaskError(f"{folder}: expected tables, got images: add --images, or move them out of the folder")
     proposal = request.propose_from_files(sites, scope)
-    table = proposal.table
-    if table.uses_sums:
-        table = table.model_copy(update={"method": NEWEST_METHOD})
-    elif scope.include:
+    table = proposal.table.model_copy(update=choose_methods(proposal.table.model, proposal.table.version))
+    if scope.include and not table.uses_sums:
         raise RequestError("include", f"the {table.model} model takes no criteria: choose another, or filter the files")
     requested = with_criteria(table, scope.include or ()).include
     table = table.model_copy(update={"include": table.include | requested})  # a validated model brings its own
-    table = _with_secret_holdout(table)
     if scope.target is None and not request.names_outcome:
         table = table.model_copy(update={"outcome_required": False})
     labelled = add_labels(table, scope, sites.names)
     return replace(proposal, table=labelled, doubtful={**proposal.doubtful, **describe_changed_units(table, labelled)})
-
-
-def _with_secret_holdout(table: Table) -> Table:
-    """Return the table with the hold-out rule of new studies, if the study releases an evaluation."""
-    return table.model_copy(update={"holdout": "secret"}) if table.uses_sums and table.holds_out_rows else table
 
 
 def _check_site(client: str, source: Source, table: Table) -> Checked:
@@ -182,6 +220,7 @@ def _format_federation(
         _choose_template(table),
         name=name,
         rounds=str(rounds),
+        deadline=DEADLINE,
         privacy=format_privacy(epsilon, unit) + masks,
         quorum=str(len(examples) if public_keys or not table.holds_out_rows else min(_QUORUM, len(examples))),
         learning_rate=str(_RATES[table.task]),

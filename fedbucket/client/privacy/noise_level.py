@@ -12,6 +12,7 @@ from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.step_noise import find_step_noise
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.guarantee import if_masks_fail
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.promise import epsilon_if_masks_fail
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.weights import layout
@@ -77,11 +78,11 @@ def describe_site_noise(settings: FederationSettings, dimension: int) -> str:
     )
 
 
-def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[str]:
+def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[Notice]:
     """Return only the warnings of `describe_noise`."""
     steps = find_step_noise(settings)
     if steps is not None:
-        return steps.list_warnings(dimension)
+        return steps.list_notices(dimension)
     level = estimate_noise_level(settings, dimension)
     return [] if level is None or _can_learn(settings, level) else [_describe_excess_noise(settings, dimension)]
 
@@ -91,7 +92,7 @@ def _can_learn(settings: FederationSettings, found: NoiseLevel) -> bool:
     return math.sqrt(settings.rounds) * found.signal >= _MIN_SIGNAL_TO_NOISE * found.noise
 
 
-def _describe_excess_noise(settings: FederationSettings, dimension: int) -> str:
+def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Notice:
     """Return a warning that nothing will be learned, with the ε from which learning may be possible."""
     guarantee = settings.guarantee
     assert guarantee is not None, "there is noise"
@@ -100,11 +101,9 @@ def _describe_excess_noise(settings: FederationSettings, dimension: int) -> str:
         found = estimate_noise_level(relaxed, dimension) if epsilon > guarantee.epsilon else None
         if found is not None and _can_learn(relaxed, found):
             alone = if_masks_fail(epsilon_if_masks_fail(relaxed), guarantee.in_words)
-            return (
-                f"Nothing will be learned. Learning may be possible from about ε = {epsilon:g} "
-                f"({guarantee.in_words}){alone}."
-            )
-    return "Nothing will be learned."
+            remedy = f"Learning may be possible from about ε = {epsilon:g} ({guarantee.in_words}){alone}."
+            return Notice("excess-noise", "Nothing will be learned.", remedy=remedy)
+    return Notice("excess-noise", "Nothing will be learned.")
 
 
 def refuse_unreachable_tolerance(settings: FederationSettings, model: Mapping[str, NDArray[Any]]) -> None:

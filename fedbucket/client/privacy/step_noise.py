@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
+from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.settings import FederationSettings
 
 # Rules of thumb. Above them a model can still be poor, because the mean gradient is shorter than its bound.
@@ -59,27 +60,27 @@ class StepNoise:
             f"({self.sd:.2g} per weight); the gradient itself has a norm of at most {self.clip_norm:g}."
         )
 
-    def list_warnings(self, dimension: int | None) -> list[str]:
-        """Return why the noise will probably spoil the model, each with its remedy."""
-        warnings = []
+    def list_notices(self, dimension: int | None) -> list[Notice]:
+        """Return why the noise will probably spoil the model."""
+        notices, swamped = [], "The noise will probably swamp the signal."
         ratio = self.signal_to_noise(dimension) if dimension else math.inf
         if ratio < _MIN_SIGNAL_TO_NOISE:
-            warnings.append(
-                f"the noise will probably swamp the signal: over all steps it is at least {1 / ratio:.2g} times as "
-                "large. Train fewer weights (a head or an adapter on a frozen model), or use more examples or a "
-                "larger ε."
-            )
+            detail = f"Over all steps it is at least {1 / ratio:.2g} times as large."
+            remedy = "Train fewer weights (a head or an adapter on a frozen model), or use more examples or a larger ε."
+            notices.append(Notice("excess-noise", swamped, detail, remedy))
         elif ratio * _USUAL_GRADIENT / self.clip_norm < _MIN_SIGNAL_TO_NOISE:
-            warnings.append(
-                "the noise will probably swamp the signal: it grows with the clip norm, and few gradients are as long "
-                f"as {self.clip_norm:g}. Lower the clip norm to about the median gradient norm, or to 1."
-            )
+            detail = f"It grows with the clip norm, and few gradients are as long as {self.clip_norm:g}."
+            remedy = "Lower the clip norm to about the median gradient norm, or to 1."
+            notices.append(Notice("excess-noise", swamped, detail, remedy))
         if self.drift is not None and self.drift > _MAX_DRIFT:
-            warnings.append(
-                f"the noise will probably swamp the model: it alone moves each weight by about {self.drift:.3g}. "
-                "Lower the clip norm or the learning rate."
-            )
-        return warnings
+            detail = f"It alone moves each weight by about {self.drift:.3g}."
+            remedy = "Lower the clip norm or the learning rate."
+            notices.append(Notice("excess-noise", "The noise will probably swamp the model.", detail, remedy))
+        return notices
+
+    def list_warnings(self, dimension: int | None) -> list[str]:
+        """Return the texts of `list_notices`."""
+        return list_warning_texts(self.list_notices(dimension))
 
 
 def find_step_noise(settings: FederationSettings) -> StepNoise | None:

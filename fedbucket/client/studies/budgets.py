@@ -7,14 +7,14 @@ from fedbucket.client.ledger.chain import Chain
 from fedbucket.client.ledger.ledger import Ledger, Spending, charge_for, events_of, read_chains
 from fedbucket.client.ledger.round_account import spending_of
 from fedbucket.client.ledger.shares import share_of_events
-from fedbucket.client.privacy.accounting import PrivacyEvent, epsilon
+from fedbucket.client.privacy.accounting import PrivacyEvent, epsilon, epsilon_without_masks
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.studies.approvals import Approval, has_ended
 from fedbucket.client.studies.member import Member
 from fedbucket.client.table_choice import list_same_persons, select_table
 from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import ConsentRefused
-from fedbucket.exchange.promise import can_cost_both_totals
+from fedbucket.exchange.promise import TotalEpsilon, can_cost_both_totals
 from fedbucket.exchange.settings import Budget, ClientSettings, FederationSettings, Guarantee
 
 _LONGEST_STEM = 40  # characters of a data set's name that fit in a second ledger's name (at most 63)
@@ -91,6 +91,12 @@ def plan_spending(client: str, settings: FederationSettings, chain: Chain | None
     if has_one_total or not can_cost_both_totals(settings):
         return spendings
     return [replace(spending, held_out=False) for spending in spendings]
+
+
+def compute_total_epsilon(client: str, settings: FederationSettings, delta: float) -> TotalEpsilon:
+    """Return the ε of the charges that a private study adds to a ledger, at the δ of its budget."""
+    events = events_of(charge_for(spending, settings.sha256) for spending in plan_spending(client, settings))
+    return TotalEpsilon(epsilon(events, delta), epsilon_without_masks(events, delta), delta)
 
 
 def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: FederationSettings) -> Cost:

@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from fedbucket.exchange.errors import InvalidTensorFile
 from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Category, Table
 from fedbucket.learners.additive.effects import list_effects
-from fedbucket.learners.additive.evaluation import list_warnings, read_evaluation
+from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.nodes import count_outputs, terms_of
 from fedbucket.learners.evaluation.figures import Evaluation
@@ -21,9 +22,11 @@ if TYPE_CHECKING:
 
 _VALUES_OF_A_NUMBER, _FEW_COMBINATIONS = 100, 10_000  # as many values as an age in years has
 _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combinations (table.holdout)"
-_GROUPS_HELD_OUT = (
-    "The model has few inputs, and rows with the same inputs are held out together. If many rows share theirs, the "
-    "evaluation describes only the held-out combinations, and its intervals are too narrow for all rows."
+_GROUPS_HELD_OUT = Notice(
+    "narrow-intervals",
+    "The model has few inputs, and rows with the same inputs are held out together.",
+    "If many rows share theirs, the evaluation describes only the held-out combinations, and its intervals are too "
+    "narrow for all rows.",
 )
 
 
@@ -75,15 +78,15 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
     if file.is_personalized:
         return AdditiveTableModel(model, file.privacy, is_fitted=True)
     try:
-        warnings, evaluation = tuple(list_warnings(table, state)), read_evaluation(table, state)
+        notices, evaluation = tuple(list_notices(table, state)), read_evaluation(table, state)
     except (LookupError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{source}: its evaluation is damaged: {error}") from error
     if evaluation is not None and not table.holds_out_rows:
         evaluation = Evaluation(withheld=_NONE_HELD_OUT)
     elif evaluation is not None and not evaluation.withheld and _holds_out_groups(table):
-        warnings += (_GROUPS_HELD_OUT,)
+        notices += (_GROUPS_HELD_OUT,)
     is_fitted = model.fitted_rounds > 0
-    return AdditiveTableModel(model, file.privacy, is_fitted, warnings if is_fitted else (), evaluation)
+    return AdditiveTableModel(model, file.privacy, is_fitted, notices if is_fitted else (), evaluation)
 
 
 def _holds_out_groups(table: Table) -> bool:

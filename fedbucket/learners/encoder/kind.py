@@ -5,6 +5,7 @@ from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.sums import State
@@ -13,10 +14,12 @@ from fedbucket.learners.encoder.head import Head, embedded_rows, encoder_of
 from fedbucket.learners.encoder.learner import HeadLearner
 from fedbucket.learners.encoder.table_model import load_head
 from fedbucket.learners.kind import Description
+from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import Study
 from fedbucket.models.table_model import TableModel
 from fedbucket.results.names import Names
+from fedbucket.results.stored_notices import read_notices, store_notices
 from fedbucket.tables.columns import Columns
 
 if TYPE_CHECKING:
@@ -66,11 +69,8 @@ class EncoderKind(SumKind):
             f"head on the frozen encoder {encoder.name!r}"
         )
         cached = "Each site runs the encoder with PyTorch, and keeps the embeddings in its private state."
-        disclosures = (cached, *super().describe().disclosures, *self._list_forecasts("Warning: "))
-        return Description(model, disclosures, self.reconstruction_warnings)
-
-    def describe_plan(self) -> str:
-        return "\n".join([super().describe_plan(), *self._list_forecasts("warning: ")])
+        common = super().describe()
+        return Description(model, (cached, *common.disclosures), common.notices)
 
     def describe_fit(self, names: Names) -> str:
         encoder = encoder_of(self.table)
@@ -84,7 +84,7 @@ class EncoderKind(SumKind):
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         results = super().read_results(store, round_)
-        return results | {"model_warnings": [*self._list_forecasts(""), *results["model_warnings"]]}
+        return results | store_notices([*self.forecast().notices, *read_notices(results)])
 
     def fit_without_noise(self, rows: Columns) -> Head | None:
         return fit_baseline(self.table, rows)
@@ -104,15 +104,18 @@ class EncoderKind(SumKind):
 
         torch.set_num_threads(threads)
 
-    def _list_forecasts(self, prefix: str) -> list[str]:
+    def forecast(self, event_rate: float | None = None) -> Forecast:
         """Return a warning if the settings alone predict a poor model."""
         study, classes = self.learner.study, len(self.table.classes)
         needed = math.ceil(study.noise_sd * classes / _POOR)
         if study.rows >= needed:
-            return []
+            return Forecast()
         unit = "persons" if self.settings.protects_persons else "rows"
         masks = "" if self.settings.secure_aggregation else ", secure aggregation"
-        return [
-            f"{prefix}The noise is likely to make this model poor: {classes} classes need about {needed:,} training "
-            f"{unit} at this ε, and {study.rows:,} are declared. More {unit}, fewer classes{masks} or a larger ε help."
-        ]
+        notice = Notice(
+            "excess-noise",
+            "The noise is likely to make this model poor.",
+            f"{classes} classes need about {needed:,} training {unit} at this ε, and {study.rows:,} are declared.",
+            f"More {unit}, fewer classes{masks} or a larger ε help.",
+        )
+        return Forecast(notices=(notice,))

@@ -125,11 +125,10 @@ def propose_encoder(
 
 
 def describe_encoder(settings: FederationSettings) -> Iterator[str]:
-    """Yield the study in one phrase, its classes, and any warning on its noise."""
+    """Yield the study in one phrase, and its classes."""
     kind = sum_kind_of(settings)
     yield kind.describe().model
     yield f"{len(kind.table.classes)} classes: {some(kind.table.classes, _SHOWN)}"
-    yield from kind.describe_plan().splitlines()[1:]  # the first line lists the rounds
 
 
 def _find_image_column(sites: Sites) -> str:

@@ -12,6 +12,7 @@ import numpy as np
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import StoreError, TaskError
+from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.learners.encoder.cache import EmbeddingCache
 from fedbucket.learners.encoder.embedder import LIBRARIES, REPORTED_ROWS, Embedder, find_unreadable
@@ -62,7 +63,7 @@ class EncoderSite(SumSite):
 
     def check(self) -> PreflightResult:
         self._embedder.load_network()
-        notes = super().check().notes + self.list_input_warnings()
+        notes = super().check().notes + list_warning_texts(self.list_input_warnings())
         if unreadable := self.list_unreadable_files():
             path, reason = next(iter(unreadable.items()))
             notes.append(
@@ -77,7 +78,7 @@ class EncoderSite(SumSite):
     def list_unreadable_files(self) -> dict[str, str]:
         return {cell: reason for cell, reason in self._unreadable.items() if cell}
 
-    def list_input_warnings(self) -> list[str]:
+    def list_input_warnings(self) -> list[Notice]:
         if self._encoder.reads != "text":
             return []
         try:
@@ -86,7 +87,9 @@ class EncoderSite(SumSite):
             return []
         texts = join_columns(list(self._read_split())).values[self._encoder.column].tolist()
         warning = warn_of_script(self._encoder.name, tokenizer, [texts])
-        return [f"{self._encoder.column!r} {warning}"] if warning else []
+        if warning is None:
+            return []
+        return [Notice("data-doubt", "The encoder does not suit these texts.", f"{self._encoder.column!r} {warning}")]
 
     def list_missing_requirements(self) -> list[str]:
         if missing := [library for library in LIBRARIES if find_spec(library) is None]:

@@ -16,6 +16,7 @@ from fedbucket.learners.encoder.embedder import Embedder, find_unreadable
 from fedbucket.learners.encoder.head import Head, encoder_of
 from fedbucket.learners.encoder.learner import HeadLearner
 from fedbucket.learners.evaluation.figures import Evaluation
+from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import read_risk_counts
 from fedbucket.learners.sums.learner import Study
@@ -82,9 +83,9 @@ def load_head(file: TableModelFile, source: str) -> EncoderTableModel:
     except (LookupError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{source}: its evaluation is damaged: {error}") from error
     is_chance = "auc" in evaluation.metrics and evaluation.metrics["auc"].ends[0] <= 0.5
-    warnings = ("The model is not significantly better than a constant on held-out rows.",) * is_chance
+    notices = (NO_BETTER_THAN_CONSTANT,) * is_chance
     is_fitted = bool(file.state["model.fitted_rounds"][0] > 0)
-    return EncoderTableModel(Head.from_state(file.table, file.state), file.privacy, is_fitted, warnings, evaluation)
+    return EncoderTableModel(Head.from_state(file.table, file.state), file.privacy, is_fitted, notices, evaluation)
 
 
 def _read_evaluation(state: State) -> Evaluation:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.learners.evaluation.effect_figures import present_effects
 from fedbucket.learners.evaluation.figures import CalibrationBin, Evaluation
@@ -21,6 +22,9 @@ from fedbucket.wording import SPACE, label, sentence
 _EXACT_PLOTS = (
     "These plots were computed from the held-out rows without noise, which only a local run can do. They are outside "
     "the privacy guarantee."
+)
+NO_BETTER_THAN_CONSTANT = Notice(
+    "no-better-than-constant", "The model is not significantly better than a constant on held-out rows."
 )
 
 
@@ -43,7 +47,7 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
     return StudyResult(
         title="Prediction model",
         answer=_answer(evaluation, table, names),
-        warnings=tuple(_list_warnings(evaluation)),
+        notices=tuple(_list_warnings(evaluation)),
         exhibits=(
             *tables,
             *_plot_curves(exact or evaluation, table, names, is_exact=exact is not None),
@@ -81,11 +85,11 @@ def _answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
     return Answer(f"The model predicts {outcome} with ", figure, f" {interval} on {_describe_rows(evaluation, names)}.")
 
 
-def _list_warnings(evaluation: Evaluation) -> Iterator[str]:
+def _list_warnings(evaluation: Evaluation) -> Iterator[Notice]:
     if evaluation.withheld:
-        yield f"There is no evaluation: {evaluation.withheld}."
+        yield Notice("no-evaluation", f"There is no evaluation: {evaluation.withheld}.")
     for name, reason in evaluation.withheld_metrics.items():
-        yield f"The {label(name)} is withheld: {reason}."
+        yield Notice("withheld", f"The {label(name)} is withheld: {reason}.")
 
 
 def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:

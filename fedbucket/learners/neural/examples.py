@@ -92,8 +92,8 @@ def refuse_leaking_split(task: Task, source: str, dataset: Dataset[Any]) -> None
     if _rows(held_back) & (_rows(again) - _rows(tensors[0])):
         raise TaskError(
             f"{task.path}: data({source!r}, 'train') returns different examples at each call, so held-out examples "
-            "leak into training: split by a fixed seed (torch.Generator().manual_seed(0)) or, better, by each row's "
-            "content"
+            "leak into training: split by each row's content, as the task of `fedbucket new` does. A seeded shuffle "
+            "would break differential privacy"
         )
 
 

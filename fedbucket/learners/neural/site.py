@@ -12,7 +12,8 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.preflight import PreflightResult, RoundTime
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import FedbucketError, TaskError
+from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import Table, TrainSettings
 from fedbucket.learners.built_in import BUILT_IN
@@ -26,7 +27,10 @@ from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.model_building import bind_base
 from fedbucket.learners.neural.personalization import find_persons, personalize_module
 from fedbucket.learners.neural.round_time import RoundTimer
-from fedbucket.learners.neural.row_independence import refuse_rows_that_lean_on_others
+from fedbucket.learners.neural.row_independence import (
+    POSITIONAL_SPLIT,
+    find_dependence,
+)
 from fedbucket.learners.neural.scoring import score, score_constant
 from fedbucket.learners.neural.task import Task, first
 from fedbucket.learners.neural.weights import load_into
@@ -94,12 +98,10 @@ class NeuralSite(Site[Module]):
         evaluate = predictions if self._task.has_own_metrics else evaluate_checked
         evaluate(self._task, self._kind.open_module(), self._test_set(test), "cpu")
 
-    def find_row_dependence(self) -> str | None:
-        task = self._task
-        try:
-            return refuse_rows_that_lean_on_others(task, self.source)
-        except FedbucketError as error:
-            return str(error)
+    def find_row_dependence(self) -> Notice | None:
+        notice, guarantee = find_dependence(self._task, self.source), self.settings.guarantee
+        protects_examples = guarantee is not None and guarantee.unit == "example"
+        return notice if protects_examples or notice != POSITIONAL_SPLIT else None
 
     def open_model(self, data: bytes) -> Module:
         module = self._kind.open_module()

@@ -9,7 +9,6 @@ from typing import Any, ClassVar, Self
 
 from fedbucket.exchange.errors import RequestError
 from fedbucket.exchange.settings import FederationSettings, Table
-from fedbucket.exchange.settings.model_entry import MODEL_EPSILON
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.tables.column_options import match_leading_name
@@ -60,7 +59,6 @@ class ModelRequest:
         study_options: those of `fedbucket start`.
         examples: for the help of `new`, what each does and the options that follow the tables.
         reads_images: whether a site's data may be a folder of images.
-        default_epsilon: that of `new`.
     """
 
     title: ClassVar[str] = ""
@@ -68,7 +66,6 @@ class ModelRequest:
     study_options: ClassVar[Sequence[Option]] = ()
     examples: ClassVar[Mapping[str, str]] = {}
     reads_images: ClassVar[bool] = False
-    default_epsilon: ClassVar[float] = MODEL_EPSILON
 
     @classmethod
     def from_options(cls, model: str | None, values: Mapping[str, Any], find_model: FindModel) -> Self:
@@ -122,12 +119,12 @@ class ModelRequest:
         """What belongs beside the federation.toml, by name."""
         return {}
 
-    def informed_by(self, proposal: Proposal) -> Self:
-        """Return the request with what `describe` should know of the files. That enters no settings."""
-        return self
+    def expect_event_rate(self, proposal: Proposal) -> float | None:
+        """Return the share of rows with the outcome that a forecast should assume. It enters no settings."""
+        return None
 
     def describe(self, settings: FederationSettings) -> Iterator[str]:
-        """Yield what is proposed, in one phrase, and then each line that `new` adds, such as a warning."""
+        """Yield what is proposed, in one phrase, and then each line that `new` adds. Notices come from the kind."""
         yield kind_of(settings).describe().model
 
     @classmethod
@@ -148,15 +145,3 @@ class ModelRequest:
     def needs_all_clients(cls, content: Mapping[str, Any]) -> bool:
         """Return whether a study with these unvalidated settings should have every client in its quorum."""
         return False
-
-
-def find_inherited_privacy(content: Mapping[str, Any], changed: Collection[str]) -> dict[str, Any] | None:
-    """Return the `[privacy]` section if its ε was meant for another kind of study; None if it is to be kept.
-
-    The arguments are those of `ModelRequest.complete_draft`.
-    """
-    if "table.model" not in changed or "privacy" in changed or "privacy.epsilon" in changed:
-        return None
-    privacy = content.get("privacy")
-    has_epsilon = isinstance(privacy, dict) and isinstance(privacy.get("epsilon"), int | float)
-    return privacy if has_epsilon else None

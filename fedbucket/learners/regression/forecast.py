@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.exchange.settings.regression import PRIVATE_ROUNDS
 from fedbucket.learners.regression.clipped import fit_share
@@ -82,24 +83,32 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
     if not study.noise_sd or table.has_only_curves:
         return Forecast()
     if table.regression.version == 1:
-        return Forecast(warnings=(WEIGHTED_ROWS,))
-    warnings = [IGNORED_TAIL] if ignores_tail(table) else []
+        return Forecast(notices=(WEIGHTED_ROWS,))
+    notices = [IGNORED_TAIL] if ignores_tail(table) else []
     if settings.rounds < PRIVATE_ROUNDS:
-        warnings.append(f"with fewer than {PRIVATE_ROUNDS} rounds, intervals are wider and more often withheld")
+        notices.append(
+            Notice(
+                "few-rounds", f"With fewer than {PRIVATE_ROUNDS} rounds, intervals are wider and more often withheld."
+            )
+        )
     rate = ASSUMED_RATE if event_rate is None else event_rate
     fit = PlannedFit(ClippedSums(Design(table)), study.rows, study.noise_at(fit_share(table)), rate)
     condition = "" if fit.sums.may_have_tail else _describe_rate(event_rate)
     if fit.expects_intervals:
         caveat = ", and wider with loose bounds or a long tail" if fit.sums.may_have_tail else condition
         precision = f"Expect intervals about {fit.width:.1f} times as wide as those of an exact study{caveat}."
-        return Forecast(precision, tuple(warnings))
+        return Forecast(precision, tuple(notices))
     unit = "person" if settings.protects_persons else "row"
     remedies = "; ".join(_list_remedies(settings, fit, unit))
-    warnings.append(
-        f"intervals are likely to be withheld with {count(study.rows, f'declared {unit}')} and "
-        f"{count(fit.sums.slopes, 'term')}{condition}. What would help: {remedies}"
+    notices.append(
+        Notice(
+            "excess-noise",
+            f"The intervals are likely to be withheld with {count(study.rows, f'declared {unit}')} and "
+            f"{count(fit.sums.slopes, 'term')}{condition}.",
+            remedy=f"What would help: {remedies}.",
+        )
     )
-    return Forecast(warnings=tuple(warnings))
+    return Forecast(notices=tuple(notices))
 
 
 def measure_event_rate(table: Table, rows: Columns) -> float | None:

@@ -51,9 +51,9 @@ class RegressionKind(SumKind):
     def describe(self) -> Description:
         table = self.table
         model = "Survival curves" if table.has_only_curves else METHOD_NAMES[table.family][0]
-        disclosures = (SITE_DISCLOSURE,) if table.regression.site_effects else ()
+        of_sites = (SITE_DISCLOSURE,) if table.regression.site_effects else ()
         return Description(
-            f"{model} of {table.target!r}, on all complete rows", disclosures, self.reconstruction_warnings
+            f"{model} of {table.target!r}, on all complete rows", notices=(*self.reconstruction_notices, *of_sites)
         )
 
     def list_splits(self) -> list[SplitBy]:
@@ -63,17 +63,12 @@ class RegressionKind(SumKind):
         categorical = (term for term in terms if all(isinstance(table.columns.get(name), Category) for name in term))
         return groups + [SplitBy(term, is_term=True) for term in categorical]
 
-    def describe_plan(self) -> str:
-        """Return the plan in one sentence, and a line for each thing to know before the budget is spent."""
-        warnings = (f"warning: {forecast}" for forecast in self.forecast().warnings)
-        return "\n".join([super().describe_plan(), *self.describe().disclosures, *warnings])
-
     def forecast(self, event_rate: float | None = None) -> Forecast:
         return forecast_regression(self.settings, event_rate)
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         result = present_regression(self.settings, fields)
-        return replace(result, warnings=(*result.warnings, *self.reconstruction_warnings))
+        return replace(result, notices=(*result.notices, *self.reconstruction_notices))
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:
         return Design(self.table).at_site(rows, client)

@@ -16,15 +16,18 @@ from functools import cached_property
 
 import numpy as np
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Table
 from fedbucket.learners.regression.clipped_sums import Caps, ClippedSums
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.sums.learner import State
 from fedbucket.tables.encoding import Floats
 
-IGNORED_TAIL = (
-    "this study uses the private method of version 2. If the outcome has a long tail, as lengths of stay and costs do, "
-    "its intervals can miss the pooled estimate: use version 3"
+IGNORED_TAIL = Notice(
+    "biased-method",
+    "This study uses the private method of version 2.",
+    "If the outcome has a long tail, as lengths of stay and costs do, its intervals can miss the pooled estimate.",
+    "Use version 3.",
 )
 
 _CLEARLY_CLIPPED = 2.0  # standard deviations of noise, beyond which clipped units count

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterator
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Category
 from fedbucket.exchange.statement import EXACT_SUMS
 from fedbucket.learners.regression.long_tails import IGNORED_TAIL, ignores_tail
@@ -17,14 +18,15 @@ METHOD_NAMES = {  # by family: the usual name, and what is estimated
     "gaussian": ("Linear regression", "mean differences"),
     None: ("Survival analysis", "curves and hazard ratios"),
 }
-SITE_DISCLOSURE = (
-    "Each site gets its own intercept. This reveals each site's size, outcome rate and input means, even under secure "
-    "aggregation."
+SITE_DISCLOSURE = Notice(
+    "site-effects",
+    "Each site gets its own intercept.",
+    "This reveals each site's size, outcome rate and input means, even under secure aggregation.",
 )
 _OVERDISPERSED = 1.2  # dispersion from which standard errors are a tenth too small
 
 
-def list_warnings(model: RegressionModel) -> Iterator[str]:
+def list_warnings(model: RegressionModel) -> Iterator[Notice]:
     """Yield why the estimates or their intervals may mislead."""
     section = model.table.regression
     if model.is_noised and section.version == 1:
@@ -33,19 +35,26 @@ def list_warnings(model: RegressionModel) -> Iterator[str]:
         yield IGNORED_TAIL
     if model.is_noised or model.table.family != "poisson" or section.robust or model.table.person:
         return
-    remedy = "pass --robust to `fedbucket new`, or set robust = true"
+    remedy = "Pass --robust to `fedbucket new`, or set robust = true."
     if section.version == 1:
-        yield f"this study did not measure dispersion. Counts often vary more than its errors assume: {remedy}"
+        yield Notice(
+            "narrow-intervals",
+            "This study did not measure dispersion.",
+            "Counts often vary more than its errors assume.",
+            remedy,
+        )
     elif (goodness := model.goodness) is not None and (dispersion := goodness.dispersion or 0) > _OVERDISPERSED:
-        yield (
-            f"the counts are overdispersed (dispersion {dispersion:.3g}, where a Poisson model assumes 1), so standard "
-            f"errors should be about {math.sqrt(dispersion):.2g} times as large, and p-values are too small: {remedy}"
+        yield Notice(
+            "narrow-intervals",
+            f"The counts are overdispersed (dispersion {dispersion:.3g}, where a Poisson model assumes 1).",
+            f"Standard errors should be about {math.sqrt(dispersion):.2g} times as large, and p-values are too small.",
+            remedy,
         )
 
 
 def list_notes(model: RegressionModel) -> Iterator[str]:
     """Yield the warnings and the notes, as sentences."""
-    yield from (f"{WARNING}{warning}." for warning in list_warnings(model))
+    yield from (f"{WARNING}{warning}" for warning in list_warnings(model))
     if not model.table.has_only_curves:
         yield from _describe_terms(model)
         yield from _describe_sites(model)

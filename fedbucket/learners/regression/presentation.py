@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from fedbucket.exchange.notices import Notice, without_repeats
 from fedbucket.exchange.settings import Category, FederationSettings, Table
 from fedbucket.learners.regression.clipped import noise_in_cases
 from fedbucket.learners.regression.curve_exhibits import Curves
@@ -11,7 +12,7 @@ from fedbucket.learners.regression.design import Design, Term
 from fedbucket.learners.regression.method_text import describe_methods, describe_outcome
 from fedbucket.learners.regression.term_table import TermTable, tabulate_coefficients
 from fedbucket.learners.sums.learner import study_of
-from fedbucket.models.coefficients import WARNING, WEIGHTED_ROWS, Estimates, list_some
+from fedbucket.models.coefficients import WEIGHTED_ROWS, Estimates, list_some
 from fedbucket.results.exhibits import CI, Exhibit
 from fedbucket.results.flow import read_counts
 from fedbucket.results.intervals import around
@@ -36,13 +37,13 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
     estimates = parse_field(Estimates, summary["regression"], "regression")
     terms = TermTable(Design(table), estimates, names)
     curves = Curves(table.survival, estimates, names) if table.survival and estimates.curves else None
-    remarks = tuple(note for note in estimates.notes if not note.startswith(WARNING))
+    remarks, recorded = estimates.split_notes()
     answer, second = _find_answers(terms, curves)
     return StudyResult(
         title=title,
         answer=answer,
         context=(*map(str, second), *_describe_rows(terms, summary)) if answer else (),
-        warnings=tuple(dict.fromkeys(_list_warnings(terms, curves))),
+        notices=without_repeats([*_list_warnings(terms, curves), *recorded, *_note_sites(terms)]),
         exhibits=tuple(_list_exhibits(terms, curves, remarks)),
         details=(tabulate_coefficients(estimates, remarks),) if estimates.coefficients else (),
         methods=methods,
@@ -139,9 +140,13 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
         where = " in the hazard ratios" if table.survival and terms.coefficients else ""
         divided = ", with each person divided equally among their rows" if names.settings.protects_persons else ""
         yield f"{sentence(rows)}{where}; {counted}{divided}."
-    is_stratified = table.survival is not None and not is_private
-    if terms.coefficients and not (terms.design.sites or is_stratified) and len(names.settings.roster) > 1:
-        yield "Not adjusted for site."
+
+
+def _note_sites(terms: TermTable) -> Iterator[Notice]:
+    settings = terms.names.settings
+    is_stratified = terms.design.table.survival is not None and settings.guarantee is None
+    if terms.coefficients and not (terms.design.sites or is_stratified) and len(settings.roster) > 1:
+        yield Notice("not-adjusted-for-site", "Not adjusted for site.")
 
 
 def _format_cases(cases: float, settings: FederationSettings) -> str:
@@ -154,13 +159,12 @@ def _format_cases(cases: float, settings: FederationSettings) -> str:
     return format_count(around(cases, noise_in_cases(study)), with_margin=True)
 
 
-def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[str]:
+def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
     estimates, table, names = terms.estimates, terms.design.table, terms.names
     if names.settings.guarantee is not None and table.regression.version == 1:  # early summaries lack this note
-        yield f"{sentence(WEIGHTED_ROWS)}."
-    yield from (sentence(note.removeprefix(WARNING)) for note in estimates.notes if note.startswith(WARNING))
+        yield WEIGHTED_ROWS
     if estimates.problem:
-        yield estimates.problem
+        yield Notice("not-converged", estimates.problem)
     withheld: dict[str, list[str]] = defaultdict(list)
     for each in estimates.coefficients:
         if each.withheld:
@@ -168,23 +172,27 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[str]:
     if len(withheld) > 1:  # the main table has no intercept, which any other withheld term takes along
         withheld = {reason: named for reason, named in withheld.items() if named != [_INTERCEPT]}
     if estimates.withheld:
-        yield f"No standard errors or intervals: {estimates.withheld}. {_UNRELIABLE}"
+        yield Notice("withheld", f"No standard errors or intervals: {estimates.withheld}.", remedy=_UNRELIABLE)
     else:
         for reason, named in withheld.items():
-            yield f"No interval for {list_some(named)}. {sentence(reason)}. {_UNRELIABLE}"
+            yield Notice("withheld", f"No interval for {list_some(named)}.", sentence(reason), _UNRELIABLE)
     if table.survival is not None and not estimates.problem:
         yield from _list_missing_curves(table, curves, names)
 
 
-def _list_missing_curves(table: Table, curves: Curves | None, names: Names) -> Iterator[str]:
+def _list_missing_curves(table: Table, curves: Curves | None, names: Names) -> Iterator[Notice]:
     assert table.survival is not None, "only a survival model has curves"
     column = table.columns.get(table.survival.group or "")
     if curves is None:
-        yield f"There is no survival curve: too few {names.nouns} are at risk, or they have not been counted."
+        yield Notice(
+            "withheld", f"There is no survival curve: too few {names.nouns} are at risk, or they have not been counted."
+        )
     elif isinstance(column, Category):
         levels = (column.levels[index] for index in table.included_levels(table.survival.group or ""))
         if missing := [name_level(level) for level in levels if level not in curves.groups]:
-            yield f"There is no survival curve for {list_some(missing)}: too few {names.nouns} are at risk."
+            yield Notice(
+                "withheld", f"There is no survival curve for {list_some(missing)}: too few {names.nouns} are at risk."
+            )
 
 
 def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, ...]) -> Iterator[Exhibit]:

@@ -15,8 +15,8 @@ from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, find_column, retarget
 from fedbucket.learners.regression import drafts, file_survey
 from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.forecast import forecast_regression, measure_event_rate
-from fedbucket.learners.regression.notes import METHOD_NAMES, SITE_DISCLOSURE
+from fedbucket.learners.regression.forecast import measure_event_rate
+from fedbucket.learners.regression.notes import METHOD_NAMES
 from fedbucket.learners.regression.specification import FIELDS, Specification, specify_table, split_level
 from fedbucket.tables.columns import join_columns, read_split
 from fedbucket.tables.proposal import Proposal, propose
@@ -89,7 +89,7 @@ class RegressionRequest(Specification, ModelRequest):
     """Odds ratios, rate ratios, mean differences or a survival analysis. `Specification` describes most fields.
 
     Attributes:
-        event_rate: the expected share of rows with the outcome. Only `describe` reads it.
+        event_rate: the expected share of rows with the outcome. Only the forecast reads it.
     """
 
     event_rate: float | None = None
@@ -140,13 +140,13 @@ class RegressionRequest(Specification, ModelRequest):
     def count_rounds(self, table: Table, is_private: bool) -> int:
         return count_rounds(table, is_private)
 
-    def informed_by(self, proposal: Proposal) -> Self:
-        if self.event_rate is not None or not isinstance(proposal, RegressionProposal):
-            return self
-        return replace(self, event_rate=proposal.event_rate)
+    def expect_event_rate(self, proposal: Proposal) -> float | None:
+        if self.event_rate is None and isinstance(proposal, RegressionProposal):
+            return proposal.event_rate
+        return self.event_rate
 
     def describe(self, settings: FederationSettings) -> Iterator[str]:
-        return describe_regression(settings, self.event_rate)
+        return describe_regression(settings)
 
     @classmethod
     def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
@@ -212,7 +212,7 @@ def count_rounds(table: Table, is_private: bool) -> int:
     return table.entry.fixed_rounds(table) or (PRIVATE_ROUNDS if is_private else _EXACT_ROUNDS)
 
 
-def describe_regression(settings: FederationSettings, event_rate: float | None = None) -> Iterator[str]:
+def describe_regression(settings: FederationSettings) -> Iterator[str]:
     """Yield the regression in one phrase, and then what to know before it runs."""
     table = settings.table
     assert table is not None, "a regression has a schema"
@@ -222,16 +222,10 @@ def describe_regression(settings: FederationSettings, event_rate: float | None =
         return
     method, estimates = METHOD_NAMES[table.family]
     yield f"{method} of {outcome} with {count(len(Design(table).terms) - 1, 'term')}, for {estimates}"
-    if table.regression.site_effects:
-        yield SITE_DISCLOSURE
-    elif table.survival and settings.guarantee is None:
+    if table.survival and settings.guarantee is None:
         yield "The model is stratified by site, so it needs no site effects."
-    elif len(settings.client) > 1:
+    elif len(settings.client) > 1 and not table.regression.site_effects:
         yield "The model does not adjust for site, which can confound its estimates: see --site-effects."
-    forecast = forecast_regression(settings, event_rate)
-    if forecast.precision:
-        yield forecast.precision
-    yield from (f"warning: {warning}" for warning in forecast.warnings)
 
 
 def _adapt_files(sites: Sites, proposed: Table, request: Specification, events: list[str] | None) -> dict[str, Any]:

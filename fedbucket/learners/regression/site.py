@@ -3,6 +3,7 @@
 import math
 from dataclasses import replace
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.records import Metrics
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.regression.cox import concordance
@@ -17,14 +18,15 @@ from fedbucket.results.scores import Scores
 class RegressionSite(SumSite):
     """A regression holds out no rows, so only a test set, or the rows of its own fit, can be scored."""
 
-    def list_input_warnings(self) -> list[str]:
+    def list_input_warnings(self) -> list[Notice]:
         """Return the forecast's further warnings if all sites had this site's event rate."""
         rate = measure_event_rate(self.table, self.split.training)
         assumed = self.kind.forecast()
         if rate is None or assumed.precision is None:  # the study's own description warns already
             return []
-        further = [each for each in self.kind.forecast(rate).warnings if each not in assumed.warnings]
-        return [f"if the other sites have the event rate of this table, {each}" for each in further]
+        further = [each for each in self.kind.forecast(rate).notices if each.code == "excess-noise"]
+        doubt = "The study may give no answer if the other sites have the event rate of this table."
+        return [Notice("rare-outcome", doubt, str(each)) for each in further]
 
     def score(self, model: Predictor, test: str | None = None) -> Scores | None:
         assert isinstance(model, RegressionModel), "this kind opened it"

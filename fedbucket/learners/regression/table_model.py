@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from fedbucket.exchange.errors import InvalidTensorFile, TaskError
 from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.notices import Notice
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import describe_problem, estimate
 from fedbucket.learners.regression.model import RegressionModel
@@ -29,9 +30,17 @@ _SCALES: dict[str | None, Literal["odds", "hazard", "rate", "value"]] = {
     "gaussian": "value",
     None: "hazard",
 }
-_SHRUNK = "the noise is large for these rows, so the coefficients are shrunk and have no intervals"
-_MEAN_SITE = "predictions take the mean of the sites' intercepts: for your own site's, pass --client, or call at_site"
-_LACKING_SITE = "some sites have no intercept of their own, for lack of events: predictions for them are unreliable"
+_SHRUNK = Notice(
+    "excess-noise", "The noise is large for these rows, so the coefficients are shrunk and have no intervals."
+)
+_MEAN_SITE = Notice(
+    "mean-intercept",
+    "The predictions take the mean of the sites' intercepts.",
+    remedy="For your own site's, pass --client, or call at_site.",
+)
+_LACKING_SITE = Notice(
+    "withheld", "Some sites have no intercept of their own, for lack of events.", "Predictions for them are unreliable."
+)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -69,7 +78,8 @@ class RegressionTableModel(TableModel):
 
     @property
     def results(self) -> dict[str, Any]:
-        return {"regression": self.estimates.model_dump(mode="json")}
+        notices = [notice.to_json() for notice in list_warnings(self.predictor)]
+        return {"regression": self.estimates.model_dump(mode="json"), "notices": notices}
 
     @property
     def required_inputs(self) -> tuple[str, ...]:
@@ -105,8 +115,8 @@ class RegressionTableModel(TableModel):
     def at_site(self, client: str) -> TableModel:
         if client not in self.predictor.design.sites:
             return self
-        warnings = [warning for warning in self.warnings if warning != _MEAN_SITE]
-        return replace(self, predictor=replace(self.predictor, site=client), warnings=tuple(warnings))
+        notices = [notice for notice in self.notices if notice != _MEAN_SITE]
+        return replace(self, predictor=replace(self.predictor, site=client), notices=tuple(notices))
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
         """Return the predictions. A row that has no probabilities, for lack of a logarithm, gets an empty class."""
@@ -138,5 +148,5 @@ def load_regression(file: TableModelFile, source: str) -> RegressionTableModel:
         _MEAN_SITE: bool(model.design.sites),
         _LACKING_SITE: Withheld.NOT_ESTIMABLE in model.withheld,
     }
-    warnings = (*list_warnings(model), *(warning for warning, is_true in applies.items() if is_true))
-    return RegressionTableModel(model, file.privacy, model.fitted_rounds > 0, warnings)
+    notices = (*list_warnings(model), *(notice for notice, is_true in applies.items() if is_true))
+    return RegressionTableModel(model, file.privacy, model.fitted_rounds > 0, notices)

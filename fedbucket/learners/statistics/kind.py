@@ -32,9 +32,9 @@ class StatisticsKind(ReportKind):
         if self.settings.guarantee is None and self.table.method > 1:
             model = f"Exact descriptive statistics (histograms, means, standard deviations and quantiles{groups})"
             revealed = "The search for exact quantiles reveals single values of each column."
-            return Description(model, (revealed,), self.warnings)
+            return Description(model, (revealed,), self.per_site_notices)
         model = f"Descriptive statistics (histograms{' and means' if baseline else ''}{groups})"
-        return Description(model, (), self.warnings)
+        return Description(model, (), self.per_site_notices)
 
     def list_splits(self) -> list[SplitBy]:
         by = self.table.baseline.by if self.table.baseline else None
@@ -70,7 +70,9 @@ class CountsKind(ReportKind):
         return CountsLearner(study)
 
     def describe(self) -> Description:
-        return Description(f"A count of the eligible {self.unit}, and of those that are left out", (), self.warnings)
+        return Description(
+            f"A count of the eligible {self.unit}, and of those that are left out", (), self.per_site_notices
+        )
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         if not self.is_fitted(store, round_):

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fedbucket.exchange.documents import Document
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.statistics.baseline_cells import FOUR_FIFTHS, Baseline, describe_counting, format_end
 from fedbucket.learners.statistics.counts import ALL_SITES
@@ -80,8 +81,7 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
     return StudyResult(
         title="Baseline table",
         answer=_answer(overall),
-        context=counting,
-        warnings=tuple(dict.fromkeys(_list_warnings(statistics, shown, names))),
+        notices=(*_list_warnings(statistics, shown, names), *(Notice("counting", note) for note in counting)),
         exhibits=tuple(exhibits),
         details=(*cells, *_list_histograms(statistics, names, counting)),
         methods=tuple(_describe_methods(overall)),
@@ -105,17 +105,20 @@ def _answer(table: TableOne) -> Answer:
     return Answer("The table describes ", rows, f" in {count(len(table.columns), 'characteristic')}{by}.")
 
 
-def _list_warnings(statistics: Mapping[str, Any], baselines: Mapping[str, Baseline], names: Names) -> Iterator[str]:
+def _list_warnings(statistics: Mapping[str, Any], baselines: Mapping[str, Baseline], names: Names) -> Iterator[Notice]:
     if absent := statistics.get("not_counted"):
-        yield f"The rows of {series(absent)} were not counted: no budget left, or no answer."
+        yield Notice("missing-sites", f"The rows of {series(absent)} were not counted: no budget left, or no answer.")
     if not baselines["baseline"].all_rows:
-        yield f"{sentence(FOUR_FIFTHS)}."
+        yield Notice("biased-method", f"{sentence(FOUR_FIFTHS)}.")
     for name, baseline in baselines.items():
         where = " by site" if name.endswith("site") else ""
         for reason, columns in baseline.list_withheld():
             yield (
-                f"Figures of {some([names.label(each) for each in columns])}{where} are withheld ({NOT_GIVEN}): "
-                f"{reason}."
+                Notice(
+                    "withheld",
+                    f"Figures of {some([names.label(each) for each in columns])}{where} are withheld ({NOT_GIVEN}): "
+                    f"{reason}.",
+                )
             )
     skewed = {
         names.label(line.column): None
@@ -124,8 +127,11 @@ def _list_warnings(statistics: Mapping[str, Any], baselines: Mapping[str, Baseli
     }
     if skewed:
         yield (
-            f"The mean of {some(list(skewed))} is that of clipped values: over 1{SPACE}% lie outside the range "
-            "in the methods."
+            Notice(
+                "clipped-values",
+                f"The mean of {some(list(skewed))} is that of clipped values: over 1{SPACE}% lie outside the range "
+                "in the methods.",
+            )
         )
 
 

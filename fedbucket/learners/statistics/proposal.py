@@ -8,7 +8,7 @@ from fedbucket.exchange.errors import RequestError
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.settings.models import COUNTS_EPSILON, NEWEST_METHOD, STATISTICS_EPSILON
 from fedbucket.learners.proposals.options import Option
-from fedbucket.learners.proposals.request import ModelRequest, Scope, find_inherited_privacy
+from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, change_model
 from fedbucket.learners.statistics.missing_levels import add_missing_levels
 from fedbucket.tables.normalising import match_name
@@ -66,15 +66,7 @@ class StatisticsRequest(ModelRequest):
 
     @classmethod
     def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
-        """Give a study that becomes a count or a baseline table that kind's ε, unless the user has set one.
-
-        An exact baseline table counts missing values apart from unlisted ones.
-        """
+        """Let an exact baseline table count missing values apart from unlisted ones."""
         is_exact = isinstance(content.get("privacy"), dict) and content["privacy"].get("mechanism") == "none"
         if is_exact and content["table"]["model"] == "statistics":
             content["table"] = add_missing_levels(content["table"])
-        privacy = find_inherited_privacy(content, changed)
-        if privacy is None:
-            return
-        is_count = content["table"]["model"] == "counts"
-        privacy["epsilon"] = min(privacy["epsilon"], COUNTS_EPSILON) if is_count else STATISTICS_EPSILON

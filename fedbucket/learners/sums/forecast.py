@@ -2,14 +2,21 @@
 
 from typing import NamedTuple
 
+from fedbucket.exchange.notices import Notice, list_warning_texts
+
 
 class Forecast(NamedTuple):
     """Plain text, without command-line flags. An event rate in it is for the person at hand, and enters no settings.
 
     Attributes:
         precision: a sentence on the width of the intervals beside an exact study's; None if there is none.
-        warnings: why the study may not give its answer. Each starts in lower case, and has no full stop.
+        notices: why the study may not give its answer.
     """
 
     precision: str | None = None
-    warnings: tuple[str, ...] = ()
+    notices: tuple[Notice, ...] = ()
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The texts of the notices that are more than notes."""
+        return tuple(list_warning_texts(self.notices))

@@ -13,6 +13,7 @@ import numpy as np
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import InvalidTensorFile, SettingsError
 from fedbucket.exchange.model_file import TableModelFile, model_file, read_model_file
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.public import open_model
 from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.exchange.stores import ANY_SIZE, Store
@@ -39,13 +40,17 @@ if TYPE_CHECKING:
     from fedbucket.learners.site import SiteAccess
     from fedbucket.learners.sums.site import SumSite
 
-_NO_EVALUATION = (
-    "No rows are held out, so there is no evaluation: the inputs have too few combinations for a split that keeps each "
-    'row in one set. `table.holdout = "secret"` gives one.'
+_NO_EVALUATION = Notice(
+    "no-evaluation",
+    "No rows are held out, so there is no evaluation.",
+    "The inputs have too few combinations for a split that keeps each row in one set.",
+    '`table.holdout = "secret"` gives one.',
 )
-_RECONSTRUCTION = (
-    "This study has no differential privacy. From its exact sums the parent can reconstruct single rows, with inputs "
-    "and outcome, by choosing the model that it sends. Neither secure aggregation nor min_rows prevents that."
+_RECONSTRUCTION = Notice(
+    "reconstruction",
+    "This study has no differential privacy.",
+    "The coordinator can reconstruct single rows from its exact sums, with inputs and outcome, by choosing the model "
+    "that it sends. Neither secure aggregation nor min_rows prevents that.",
 )
 
 
@@ -130,16 +135,16 @@ class SumKind(ModelKind):
         table = self.table
         model = f"{table.task.capitalize()} of {table.target!r} with the {table.model} model"
         if not any(planned.held_out for planned in self.plan):
-            return Description(model, (), self.reconstruction_warnings)
+            return Description(model, (), self.reconstruction_notices)
         if not table.holds_out_rows:
-            return Description(model, (_NO_EVALUATION,), self.reconstruction_warnings)
+            return Description(model, (), (*self.reconstruction_notices, _NO_EVALUATION))
         protection = "within ε" if self.settings.guarantee else "without noise"
         return Description(
-            model, (f"An evaluation on held-out rows is shared, {protection}.",), self.reconstruction_warnings
+            model, (f"An evaluation on held-out rows is shared, {protection}.",), self.reconstruction_notices
         )
 
     @property
-    def reconstruction_warnings(self) -> tuple[str, ...]:
+    def reconstruction_notices(self) -> tuple[Notice, ...]:
         """The warning of a study whose exact sums depend on a model that the parent chooses; none under privacy."""
         return () if self.settings.guarantee else (_RECONSTRUCTION,)
 
@@ -147,8 +152,7 @@ class SumKind(ModelKind):
         """Return the plan in one sentence."""
         counts = Counter(planned.kind for planned in self.plan)
         parts = (f"{count} {self.purposes.get(kind, f'for {kind}')}" for kind, count in counts.items())
-        plan = f"{self.settings.total_rounds} round{'s' * (self.settings.total_rounds != 1)}: {', '.join(parts)}"
-        return plan if self.table.holds_out_rows or "evaluation" not in counts else f"{plan}\n{_NO_EVALUATION}"
+        return f"{self.settings.total_rounds} round{'s' * (self.settings.total_rounds != 1)}: {', '.join(parts)}"
 
     def forecast(self, event_rate: float | None = None) -> Forecast:
         """Return what the study can find, if this share of its rows has the outcome; None assumes a usual one."""
@@ -173,8 +177,7 @@ class SumKind(ModelKind):
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         """Return the evaluation and the effects, with the tables that `read_results` has stored."""
         result = present_prediction(self.settings, fields, self.describe_fit(Names(self.settings)))
-        warnings = () if self.settings.guarantee else self.describe().warnings
-        return replace(result, warnings=(*result.warnings, *warnings))
+        return replace(result, notices=(*result.notices, *self.reconstruction_notices))
 
     def describe_fit(self, names: Names) -> str:
         """Return how the model was fitted, for the methods paragraph."""

@@ -7,22 +7,25 @@ from functools import cached_property
 
 import numpy as np
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.sums import State, SumRound, Total
 from fedbucket.learners.sums.learner import SumLearner
 from fedbucket.tables.columns import Columns, Split
 from fedbucket.tables.encoding import Floats
 
-DISCLOSURE = (
-    "Results are per site: every party sees each site's own figures. Secure aggregation cannot hide them{noise}."
-)
 SHARED = "pinned."  # starts the names of tensors that never change, and so are not copied for each site
 
 _ANSWERED = "sites.answered"  # shape (sites,): 1 for a site in the last round
 
 
-def describe_disclosure(is_private: bool) -> str:
+def describe_disclosure(is_private: bool) -> Notice:
     """Return what a person must know before approving per-site results."""
-    return DISCLOSURE.format(noise=", so each adds its full noise" if is_private else ", and they have no noise")
+    noise = "so each adds its full noise" if is_private else "and they have no noise"
+    return Notice(
+        "per-site",
+        "Results are per site: every party sees each site's own figures.",
+        f"Secure aggregation cannot hide them, {noise}.",
+    )
 
 
 class PerSiteLearner(SumLearner):

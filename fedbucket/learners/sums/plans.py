@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, cast
 
 from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.promise import can_cost_both_totals, epsilon_of_both_totals
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FedAvg, FederationSettings, MetricsSettings, StopSettings, TrainSettings
 from fedbucket.exchange.settings.federation import UNUSED_RATE
 from fedbucket.exchange.settings.models import NEWEST_METHOD
@@ -55,7 +55,7 @@ def unused_settings(settings: FederationSettings) -> list[str]:
     return [f'table.model = "{settings.table.model}" does not use ' + ", ".join(names)]
 
 
-def warn_of_superseded(settings: FederationSettings) -> list[str]:
+def warn_of_superseded(settings: FederationSettings) -> list[Notice]:
     """Return a warning if a new study would use a method that is kept only for started ones, as omitted settings do."""
     table = settings.table
     if table is None or not settings.uses_sums:
@@ -69,10 +69,8 @@ def warn_of_superseded(settings: FederationSettings) -> list[str]:
     lines = [line for line, is_needed in is_superseded.items() if is_needed]
     if not lines:
         return []
-    warning = f"this study uses a superseded method: for a new one, set {series(lines)} in [table]"
-    if settings.guarantee is not None and can_cost_both_totals(settings):
-        warning += f". Otherwise the true bound is ε = {epsilon_of_both_totals(settings.guarantee):.4g}"
-    return [warning]
+    remedy = f"For a new one, set {series(lines)} in [table]."
+    return [Notice("superseded-method", "This study uses a superseded method.", remedy=remedy)]
 
 
 def _unused(settings: FederationSettings) -> Iterator[str]:
@@ -100,6 +98,6 @@ def forecast_study(settings: FederationSettings, event_rate: float | None = None
     """Return what any study can find, if this share of its rows has the outcome.
 
     Example:
-        forecast_study(settings, event_rate=0.02).warnings
+        forecast_study(settings, event_rate=0.02).notices
     """
     return sum_kind_of(settings).forecast(event_rate) if settings.uses_sums else Forecast()

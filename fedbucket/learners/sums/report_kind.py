@@ -4,6 +4,7 @@ from typing import ClassVar
 
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.model_file import SUM_DIGEST, TableModelFile
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.public import open_model
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.stores import Store
@@ -35,8 +36,8 @@ class ReportKind(SumKind):
         raise cls._no_model(source)
 
     @property
-    def warnings(self) -> tuple[str, ...]:
-        """The sentence on per-site results, if the study has them."""
+    def per_site_notices(self) -> tuple[Notice, ...]:
+        """The notice of per-site results, if the study has them."""
         return (describe_disclosure(self.settings.guarantee is not None),) if self.table.per_site else ()
 
     @property

@@ -69,7 +69,7 @@ class SumSite(Site[Predictor]):
 
     def check(self) -> PreflightResult:
         refuse_unfit(self.source, self.table)
-        return PreflightResult([] if self.count_summed_rows() else [NO_USABLE_ROWS], {}, None)
+        return PreflightResult([] if self.count_summed_rows() else [str(NO_USABLE_ROWS)], {}, None)
 
     def check_test_set(self, test: str) -> None:
         if not len(self.rows(test)):

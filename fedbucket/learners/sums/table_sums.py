@@ -11,6 +11,7 @@ from fedbucket.client.data import client_source
 from fedbucket.client.holdout_key import derive_holdout_key
 from fedbucket.client.update import Learned
 from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.sums import SUM
@@ -26,9 +27,11 @@ from fedbucket.wording import count
 
 log = logging.getLogger(__name__)
 
-NO_USABLE_ROWS = (
-    "this site has no usable row: each fails the inclusion criteria, or lacks the outcome or a needed value. It still "
-    "answers every round, and adds nothing to the result"
+NO_USABLE_ROWS = Notice(
+    "no-usable-rows",
+    "This site has no usable row.",
+    "None meets the inclusion criteria and has the outcome and every needed value. It still answers every round, and "
+    "adds nothing to the result.",
 )
 
 
@@ -102,7 +105,7 @@ class TableSums:
         """Return remarks on the rows for the client's operators. They are never sent."""
         entry, trained = settings.declared(self._settings.id), round(float(split.training.weights.sum()))
         if not sum_kind_of(settings).count_summed_rows(split.training):
-            return [NO_USABLE_ROWS]
+            return [str(NO_USABLE_ROWS)]
         counted = divide_as_declared(settings, trained, round(float(split.held_out.weights.sum())))
         if entry.fits(*counted) or settings.is_within_offer(entry.id, trained) or abs(trained - entry.examples) < 10:
             return []

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedbucket.exchange.errors import InvalidTensorFile, NotFound, TaskError
 from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.public import name_buffers, open_model
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.stores import Store
@@ -26,8 +27,8 @@ if TYPE_CHECKING:
 _SHARED_METRICS = {
     "none": "No metrics of local evaluations are shared.",
     "noised": "Each round's local accuracy is shared with noise, within ε.",
-    "open": "WARNING: Each round's local metrics are shared without noise, outside any guarantee.",
 }
+_OPEN_METRICS = Notice("open-metrics", "Each round's local metrics are shared without noise, outside any guarantee.")
 
 
 class TaskKind(ModelKind):
@@ -54,10 +55,13 @@ class TaskKind(ModelKind):
         return layout.dump(weights, metadata | name_buffers(self.settings, running))
 
     def describe(self) -> Description:
-        table, shared = self.settings.table, (_SHARED_METRICS[self.settings.metrics.share],)
-        if table is None:
-            return Description("A PyTorch model or NumPy task", shared)
-        return Description(f"{table.task.capitalize()} of {table.target!r} with the {table.model} model", shared)
+        table, share = self.settings.table, self.settings.metrics.share
+        model = "A PyTorch model or NumPy task"
+        if table is not None:
+            model = f"{table.task.capitalize()} of {table.target!r} with the {table.model} model"
+        if share == "open":
+            return Description(model, notices=(_OPEN_METRICS,))
+        return Description(model, (_SHARED_METRICS[share],))
 
     def is_fitted(self, store: Store, round_: int) -> bool:
         try:

@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 
 from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.sums import State, Total
@@ -16,11 +17,14 @@ from fedbucket.learners.trees.model import BoostedTrees, read_schedule
 from fedbucket.learners.trees.table_model import load_trees
 from fedbucket.models.table_model import TableModel
 from fedbucket.results.names import Names
+from fedbucket.results.stored_notices import read_notices, store_notices
 from fedbucket.tables.columns import Columns, Split
 
-RECONSTRUCTION = (
-    "Boosted trees have no differential privacy. From their exact sums the parent can reconstruct single rows, with "
-    "inputs and label. Neither secure aggregation nor min_rows prevents that."
+RECONSTRUCTION = Notice(
+    "reconstruction",
+    "Boosted trees have no differential privacy.",
+    "From their exact sums the parent can reconstruct single rows, with inputs and label. Neither secure aggregation "
+    "nor min_rows prevents that.",
 )
 _VALIDATED = 10  # one in so many of a baseline's rows chooses its number of steps, as in scikit-learn
 
@@ -50,10 +54,10 @@ class TreesKind(SumKind):
 
     def describe(self) -> Description:
         model = f"{self.table.task.capitalize()} of {self.table.target!r} with boosted trees"
-        return Description(model, super().describe().disclosures, self.reconstruction_warnings)
+        return super().describe()._replace(model=model)
 
     @property
-    def reconstruction_warnings(self) -> tuple[str, ...]:
+    def reconstruction_notices(self) -> tuple[Notice, ...]:
         return (RECONSTRUCTION,)
 
     def describe_fit(self, names: Names) -> str:
@@ -65,7 +69,7 @@ class TreesKind(SumKind):
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         results = super().read_results(store, round_)
-        return results | {"model_warnings": [RECONSTRUCTION, *results["model_warnings"]]}
+        return results | store_notices([RECONSTRUCTION, *read_notices(results)])
 
     def fit_without_noise(self, rows: Columns) -> BoostedTrees:
         """Return the same trees on rows in one place, stopped early by a tenth of those rows."""

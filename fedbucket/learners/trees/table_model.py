@@ -7,11 +7,13 @@ import numpy as np
 
 from fedbucket.exchange.errors import InvalidTensorFile, SettingsError
 from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Category
 from fedbucket.exchange.sums import State
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import read_error_moments
 from fedbucket.learners.evaluation.figures import Evaluation
+from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import read_risk_counts
 from fedbucket.learners.sums.learner import Study
@@ -26,7 +28,10 @@ from fedbucket.results.stored_tables import ResultTable
 if TYPE_CHECKING:
     from fedbucket.models.onnx_graph import Graph
 
-_NO_SPLITS = "No tree has a split, so the model predicts a constant: there are too few rows, or no input varies."
+_NO_SPLITS = Notice(
+    "no-better-than-constant",
+    "No tree has a split, so the model predicts a constant: there are too few rows, or no input varies.",
+)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -119,8 +124,8 @@ def load_trees(file: TableModelFile, source: str) -> TreesTableModel:
         evaluation = _read_evaluation(model, state)
     except (LookupError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{source}: its evaluation is damaged: {error}") from error
-    warnings = _list_warnings(model, evaluation) if is_fitted else ()
-    return TreesTableModel(model, file.privacy, is_fitted, warnings, evaluation, state)
+    notices = _list_notices(model, evaluation) if is_fitted else ()
+    return TreesTableModel(model, file.privacy, is_fitted, notices, evaluation, state)
 
 
 def _read_evaluation(model: BoostedTrees, state: State) -> Evaluation:
@@ -131,10 +136,10 @@ def _read_evaluation(model: BoostedTrees, state: State) -> Evaluation:
     return evaluate_errors(read_error_moments(state), model.scale)
 
 
-def _list_warnings(model: BoostedTrees, evaluation: Evaluation) -> tuple[str, ...]:
+def _list_notices(model: BoostedTrees, evaluation: Evaluation) -> tuple[Notice, ...]:
     if (model.forest.columns == UNUSED).all():
         return (_NO_SPLITS,)
     name, constant = ("auc", 0.5) if model.table.classes else ("r2", 0.0)
     if name in evaluation.metrics and evaluation.metrics[name].ends[0] <= constant:
-        return ("The model is not significantly better than a constant on held-out rows.",)
+        return (NO_BETTER_THAN_CONSTANT,)
     return ()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.model_file import model_file
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.settings.validation import Score, Steps
 from fedbucket.exchange.stores import Store
@@ -33,6 +34,7 @@ from fedbucket.learners.validation.predictions import (
 from fedbucket.learners.validation.presentation import TOO_NARROW, ignores_persons, present_validation
 from fedbucket.learners.validation.results import ValidationResults
 from fedbucket.results.intervals import Estimate, around
+from fedbucket.results.stored_notices import store_notices
 from fedbucket.results.study import StudyResult
 from fedbucket.tables.columns import Columns
 
@@ -103,7 +105,7 @@ class ValidationKind(ReportKind):
         groups = f", also by {section.by!r}" if section.by else ""
         model = f"Validation of {source} against {outcome}, on all included rows{groups}"
         return Description(
-            model, tuple(details), (*self.reconstruction_warnings, *self.warnings, *self._describe_overlap())
+            model, tuple(details), (*self.reconstruction_notices, *self.per_site_notices, *self._describe_overlap())
         )
 
     def list_splits(self) -> list[SplitBy]:
@@ -127,15 +129,16 @@ class ValidationKind(ReportKind):
         fields = results.to_fields()
         used = {site: own and own.rows.within(0) for site, own in results.sites.items()}
         flow = self.describe_rows(store, round_, state, {"used": results.overall.rows.within(0)}, used)
-        warnings = [*self._describe_overlap(), *results.list_warnings(), *results.caveats]
+        notices = [*self._describe_overlap(), *results.list_warnings()]
+        notices += [Notice("narrow-intervals", caveat) for caveat in results.caveats]
         if all(isinstance(figure, str) for figure in results.overall.figures.values()):
-            warnings.append("Every figure is withheld: there are too few usable rows.")
-        fields |= {"reading": f"{self.describe().model}.", "model_warnings": warnings}
+            notices.append(Notice("withheld", "Every figure is withheld: there are too few usable rows."))
+        fields |= {"reading": f"{self.describe().model}.", **store_notices(notices)}
         return fields | flow | {"tables": [*fields["tables"], *flow["tables"]]}
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         result = present_validation(self.settings, fields)
-        return replace(result, warnings=(*result.warnings, *self.reconstruction_warnings))
+        return replace(result, notices=(*result.notices, *self.reconstruction_notices))
 
     def count_fates(self, state: State, own: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
         """Return the flow. Without noise it also has the complete rows that got no prediction."""
@@ -170,13 +173,20 @@ class ValidationKind(ReportKind):
         levels = [level or "(missing)" for level in getattr(self.table.columns[by], "levels", ())] + ["(other)"]
         return {place: f"{by}: {levels[level]}" for place, level in enumerate(groups)}
 
-    def _describe_overlap(self) -> Iterator[str]:
+    def _describe_overlap(self) -> Iterator[Notice]:
         pinned = section_of(self.table).model
         trained_at = pinned.trained_at if pinned else ()
         if trained_at is None:
-            yield "It is not known which sites trained the model. At those that did, its figures are optimistic."
+            yield Notice(
+                "training-overlap",
+                "It is not known which sites trained the model.",
+                "At those that did, its figures are optimistic.",
+            )
         elif overlap := [site for site in self.settings.roster if site in trained_at]:
-            yield f"{', '.join(overlap)} took part in training the model, so figures there may be optimistic."
+            yield Notice(
+                "training-overlap",
+                f"{', '.join(overlap)} took part in training the model, so figures there may be optimistic.",
+            )
 
     def _list_notes(self, state: State) -> Iterator[str]:
         section = section_of(self.table)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedbucket.exchange.documents import Document
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.evaluation.presentation import plot_calibration
 from fedbucket.learners.validation.pooling import Pooled
@@ -82,7 +83,7 @@ def present_validation(settings: FederationSettings, summary: Mapping[str, Any])
         title="Validation",
         answer=view.answer(),
         context=tuple(view.describe_sites()),
-        warnings=(*view.list_miscalibrated(), *view.list_withheld()),
+        notices=(*view.list_miscalibrated(), *view.list_withheld()),
         exhibits=tuple(view.list_exhibits()),
         details=tuple(view.list_details()),
         methods=(*methods, *clipping),
@@ -129,7 +130,7 @@ class _View:
                 low, high = (f"{_format(name, given[site]).split(' ')[0]} at {site}" for site in (order[0], order[-1]))
                 yield f"{sentence(_phrase(name))} ranged from {low} to {high}."
 
-    def list_miscalibrated(self) -> Iterator[str]:
+    def list_miscalibrated(self) -> Iterator[Notice]:
         """Yield a warning about the sites whose whole interval is far from 1, which the overall ratio can hide."""
         name, far_off = "observed_over_expected", []
         for site, part in self.found.sites.items():
@@ -139,12 +140,14 @@ class _View:
             if high < 1 / _FAR_OFF or low > _FAR_OFF:
                 far_off.append(f"{_format(name, part.metrics[name])} at {site}")
         if far_off and len(self.found.sites) > 1:
-            yield f"The predicted risks are far off: observed over expected was {some(far_off)}."
+            yield Notice(
+                "miscalibrated", f"The predicted risks are far off: observed over expected was {some(far_off)}."
+            )
 
-    def list_withheld(self) -> Iterator[str]:
+    def list_withheld(self) -> Iterator[Notice]:
         """Yield why leading figures are missing, overall or at a site."""
         if silent := [site for site, part in self.found.sites.items() if part is None]:
-            yield f"{series(silent)} did not answer."
+            yield Notice("missing-sites", f"{series(silent)} did not answer.")
         for name in self.leading:
             places: dict[str, list[str]] = {}
             for place, part in (
@@ -154,7 +157,7 @@ class _View:
                 if part is not None and name in part.withheld:
                     places.setdefault(part.withheld[name], []).append(place)
             for reason, named in places.items():
-                yield f"{sentence(_phrase(name))} is withheld {series(named)}: {reason}."
+                yield Notice("withheld", f"{sentence(_phrase(name))} is withheld {series(named)}: {reason}.")
 
     def list_exhibits(self) -> Iterator[Exhibit]:
         yield self._tabulate("validation", "Performance", {f"Estimate ({self.interval})": self.found.overall})

@@ -1,6 +1,6 @@
 """The request for the validation of a fitted model, a published score or a column of predictions."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar, Self
@@ -13,7 +13,7 @@ from fedbucket.exchange.settings.models import VALIDATION_EPSILON
 from fedbucket.exchange.settings.validation import Score
 from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
-from fedbucket.learners.proposals.request import ModelRequest, Scope, find_inherited_privacy
+from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import find_column, retarget
 from fedbucket.learners.validation.file_checks import list_remarks
 from fedbucket.learners.validation.kind import MODEL_FILE
@@ -83,7 +83,6 @@ class ValidationRequest(Specification, ModelRequest):
         *_FIGURE_OPTIONS,
     )
     examples: ClassVar[Mapping[str, str]] = {"Validate a published risk score": "--validate score.toml --target died"}
-    default_epsilon: ClassVar[float] = VALIDATION_EPSILON
 
     @classmethod
     def from_options(cls, model: str | None, values: Mapping[str, Any], find_model: FindModel) -> Self:
@@ -139,13 +138,6 @@ class ValidationRequest(Specification, ModelRequest):
     @classmethod
     def suggest_purpose(cls, study: str) -> str:
         return f"Validate the model of {study} at every member"
-
-    @classmethod
-    def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
-        """Give a study that becomes a validation that kind's ε, unless the user has set one."""
-        privacy = find_inherited_privacy(content, changed)
-        if privacy is not None:
-            privacy["epsilon"] = VALIDATION_EPSILON
 
 
 def propose_validation(

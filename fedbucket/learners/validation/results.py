@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.learners.validation.outcomes import BY_RESULT, Figure, Findings, RiskGroup
 from fedbucket.learners.validation.pooling import Pooled, Scale, pool
 from fedbucket.results.intervals import Estimate, between
@@ -48,7 +49,7 @@ class ValidationResults:
     notes: tuple[str, ...]
     caveats: tuple[str, ...] = ()
 
-    def list_warnings(self) -> Iterator[str]:
+    def list_warnings(self) -> Iterator[Notice]:
         """Yield a warning for each site, or else for all rows, where many inputs are unknown to the model."""
         shares = {f" at {site}": each.unfamiliar for site, each in self.sites.items() if each}
         doubtful = {place: each for place, each in shares.items() if each and each.ends[0] > MOST_UNFAMILIAR}
@@ -56,9 +57,13 @@ class ValidationResults:
             doubtful = {"": overall}
         for place, share in doubtful.items():
             yield (
-                f"About {100 * share.value:.0f} % of the {self.unit}{place} have an input that is missing, unlisted or "
-                "far outside the model's range. A wrong unit or coding looks like a poor model: `fedbucket predict` "
-                "on the site's file names the columns."
+                Notice(
+                    "unfamiliar-inputs",
+                    f"About {100 * share.value:.0f} % of the {self.unit}{place} have an input that is missing, "
+                    "unlisted or far outside the model's range.",
+                    remedy="A wrong unit or coding looks like a poor model: `fedbucket predict` "
+                    "on the site's file names the columns.",
+                )
             )
 
     def to_fields(self) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """A site of a validation."""
 
 from fedbucket.client.preflight import PreflightResult
+from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.learners.sums.site import SumSite
 from fedbucket.learners.validation.file_checks import list_remarks
 
@@ -10,7 +11,10 @@ class ValidationSite(SumSite):
 
     def check(self) -> PreflightResult:
         checked = super().check()
-        return checked._replace(notes=[*checked.notes, *self.list_input_warnings()])
+        return checked._replace(notes=[*checked.notes, *list_warning_texts(self.list_input_warnings())])
 
-    def list_input_warnings(self) -> list[str]:
-        return [f"{remark.column!r} {remark.text}" for remark in list_remarks(self.table, self.split.training)]
+    def list_input_warnings(self) -> list[Notice]:
+        return [
+            Notice("data-doubt", f"{remark.column!r} may not suit the model.", f"{remark.column!r} {remark.text}")
+            for remark in list_remarks(self.table, self.split.training)
+        ]

@@ -1,0 +1,169 @@
+"""What a person must be told about a study, as a typed value from where it arises to where it is shown.
+
+Every output shows every notice whole, whatever its limit on length. `FOLDED_ON_SHEET` lists the only exceptions.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass
+from typing import Any, Literal, get_args
+
+from fedbucket.wording import full_stop
+
+Severity = Literal["danger", "warning", "note"]
+
+DangerCode = Literal["no-privacy", "reconstruction", "positional-split", "dependent-rows"]
+"""No guarantee holds."""
+
+WarningCode = Literal[
+    # The protection that a study's settings give.
+    "custom-code",
+    "per-site",
+    "site-effects",
+    "open-metrics",
+    "weak-epsilon",
+    "weak-fallback",
+    "no-collusion",
+    "outdated-holdout",
+    "weaker-protection",
+    "learned-schema",
+    "unverified-device",
+    "unstated-privacy",
+    "small-counts",
+    # One member's decision.
+    "new-members",
+    "table-missing",
+    "table-changed",
+    "no-budget",
+    "partial-budget",
+    "refusal",
+    "draft",
+    # One site's data.
+    "repeated-identifier",
+    "outgrown-offer",
+    "data-unfit",
+    "data-unchecked",
+    "data-doubt",
+    "no-usable-rows",
+    "small-crossed-cell",
+    "rare-outcome",
+    # Whether a study can run, and what it can find.
+    "superseded-method",
+    "unused-settings",
+    "excess-noise",
+    "few-rounds",
+    "no-evaluation",
+    "doubtful-column",
+    "unchecked-weights",
+    "task-requirements",
+    "old-party",
+    "silent-party",
+    # Whether an answer is true.
+    "biased-method",
+    "narrow-intervals",
+    "training-overlap",
+    "not-converged",
+    "no-better-than-constant",
+    "imprecise-evaluation",
+    "withheld",
+    "missing-sites",
+    "rows-left-out",
+    "clipped-values",
+    "unfamiliar-inputs",
+    "miscalibrated",
+    "mean-intercept",
+    "unfinished",
+    "abnormal-ending",
+    # Read from a summary that has only its text, or a later version's code.
+    "recorded",
+]
+
+NoteCode = Literal["not-adjusted-for-site", "counting", "task-remark"]
+"""How to read an answer, or what a trial has found. A sound study can have these."""
+
+Code = DangerCode | WarningCode | NoteCode
+
+SEVERITIES: Mapping[str, Severity] = {
+    **dict.fromkeys(get_args(DangerCode), "danger"),
+    **dict.fromkeys(get_args(WarningCode), "warning"),
+    **dict.fromkeys(get_args(NoteCode), "note"),
+}
+
+FOLDED_ON_SHEET: Mapping[str, str] = dict.fromkeys(
+    [
+        "repeated-identifier",
+        "outgrown-offer",
+        "data-unfit",
+        "data-doubt",
+        "small-crossed-cell",
+        "rare-outcome",
+        "task-remark",
+    ],
+    "the detail quotes the member's rows without noise, and the sheet goes to people who may not see these",
+)
+"""Why the approval sheet has only the sentence and the remedy of a notice, by its code."""
+
+
+@dataclass(frozen=True)
+class Notice:
+    """One thing that bears on consent, or on the truth of an answer.
+
+    Attributes:
+        sentence: what is the case. It can stand alone.
+        detail, remedy: further sentences on why, and on what to do.
+        snippet: lines of code that belong to the remedy.
+
+    Example:
+        notice = Notice("not-converged", "The model has not converged.", remedy="Use more rounds.")
+        notice.line == "warning: The model has not converged. Use more rounds."
+    """
+
+    code: Code
+    sentence: str
+    detail: str = ""
+    remedy: str = ""
+    snippet: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return " ".join(filter(None, [full_stop(self.sentence), self.explanation]))
+
+    @property
+    def severity(self) -> Severity:
+        """The severity of its code."""
+        return SEVERITIES[self.code]
+
+    @property
+    def explanation(self) -> str:
+        """The detail and the remedy."""
+        return " ".join(full_stop(part) for part in (self.detail, self.remedy) if part)
+
+    @property
+    def label(self) -> str:
+        """The word that outputs put before it."""
+        return "note" if self.severity == "note" else "warning"
+
+    @property
+    def line(self) -> str:
+        """The text after its label, for a terminal or a log."""
+        return f"{self.label}: {self}"
+
+    @property
+    def snippet_lines(self) -> list[str]:
+        """The snippet, indented for a terminal."""
+        return [f"    {line}" for line in self.snippet]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return it as an entry of a field `notices`."""
+        return asdict(self) | {"severity": self.severity, "snippet": list(self.snippet)}
+
+
+def without_repeats(notices: Iterable[Notice]) -> tuple[Notice, ...]:
+    """Return the first notice of each text."""
+    by_text: dict[str, Notice] = {}
+    for notice in notices:
+        by_text.setdefault(str(notice), notice)
+    return tuple(by_text.values())
+
+
+def list_warning_texts(notices: Iterable[Notice]) -> list[str]:
+    """Return the text of each notice that is more than a note, for a field `warnings`."""
+    return [str(notice) for notice in notices if notice.severity != "note"]

@@ -1,0 +1,52 @@
+"""The defaults of a new study, for `new`, `start` and the console. Each kind's own ε is in its entry of `MODELS`."""
+
+from typing import Any
+
+from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD
+
+MECHANISM = "ornstein-uhlenbeck"
+DELTA = 1e-5
+CLIP_NORM = 1.0
+DEADLINE = "2h"
+FEWEST_MASKED = 3  # clients: of two, each could subtract its own update from the sum
+
+
+def choose_epsilon(model: str, source_model: str | None = None, inherited: float | None = None) -> float:
+    """Return the ε of a study unless a person sets one.
+
+    A model keeps the ε of the model that it is derived from, and a count never costs more than its source.
+
+    Args:
+        source_model, inherited: the `table.model` and the ε of the draft or the earlier study.
+    """
+    entry = MODELS[model]
+    if inherited is None or source_model not in MODELS:
+        return entry.default_epsilon
+    if model == "counts":
+        return min(inherited, entry.default_epsilon)
+    return entry.default_epsilon if entry.is_report or MODELS[source_model].is_report else inherited
+
+
+def choose_unit(has_person: bool, model: str) -> str:
+    """Return what ε protects: a person, wherever the table names one and the model can."""
+    return "person" if has_person and MODELS[model].uses_sums else "example"
+
+
+def propose_privacy(epsilon: float, unit: str) -> dict[str, Any]:
+    """Return the content of `[privacy]`."""
+    return {"mechanism": MECHANISM, "unit": unit, "epsilon": epsilon, "delta": DELTA, "clip_norm": CLIP_NORM}
+
+
+def choose_methods(model: str, version: int) -> dict[str, Any]:
+    """Return the `method` of a `[table]` that is fitted from sums, and its `holdout` if it is evaluated."""
+    entry = MODELS[model]
+    if not entry.uses_sums:
+        return {}
+    if entry.is_report or entry.uses_all_rows or version != 2:
+        return {"method": NEWEST_METHOD}
+    return {"method": NEWEST_METHOD, "holdout": "secret"}
+
+
+def can_mask(clients: int, is_per_site: bool) -> bool:
+    """Return whether secure aggregation can hide anything."""
+    return clients >= FEWEST_MASKED and not is_per_site

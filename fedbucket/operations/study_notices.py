@@ -1,0 +1,55 @@
+"""The notices that follow from a study's settings. Whoever proposes, runs or reviews it sees the same ones."""
+
+from collections.abc import Iterator
+
+from fedbucket.exchange.notices import Notice, without_repeats
+from fedbucket.exchange.promise import TotalEpsilon, can_cost_both_totals, state_total_epsilon
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.statement import EXACT_SUMS
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.sums.plans import forecast_study, unused_settings, warn_of_superseded
+from fedbucket.results.privacy import NO_COLLUSION, WEAK_EPSILON
+from fedbucket.results.rounding import round_epsilon
+
+_NO_DP = "This study has no differential privacy."
+
+
+def list_study_notices(
+    settings: FederationSettings, event_rate: float | None = None, total: TotalEpsilon | None = None
+) -> tuple[Notice, ...]:
+    """Return what a study's settings say about its protection and its answer.
+
+    Args:
+        event_rate: the expected share of rows with the outcome, instead of the one that a forecast assumes.
+        total: what one member's ledger will charge; None for the cost at the study's own δ.
+    """
+    notices = list(kind_of(settings).describe().notices)
+    total = total or state_total_epsilon(settings)
+    if total is not None:
+        notices += _list_weaknesses(settings, total)
+    elif all(notice.code != "reconstruction" for notice in notices):
+        leak = EXACT_SUMS if settings.sends_exact_sums else "Updates and models can leak training data."
+        notices.insert(0, Notice("no-privacy", _NO_DP, leak))
+    if settings.secure_aggregation is not None and not settings.secure_aggregation.colluding:
+        notices.append(NO_COLLUSION)
+    return without_repeats([*notices, *forecast_study(settings, event_rate).notices])
+
+
+def list_setting_notices(settings: FederationSettings) -> list[Notice]:
+    """Return what the author of new settings should change in them."""
+    return [*warn_of_superseded(settings), *(Notice("unused-settings", text) for text in unused_settings(settings))]
+
+
+def _list_weaknesses(settings: FederationSettings, total: TotalEpsilon) -> Iterator[Notice]:
+    epsilon = round_epsilon(total.epsilon)
+    if epsilon > WEAK_EPSILON:
+        yield Notice("weak-epsilon", f"ε = {epsilon:g} is a weak guarantee.")
+    elif total.if_masks_fail is not None and round_epsilon(total.if_masks_fail) > WEAK_EPSILON:
+        yield Notice("weak-fallback", "If secure aggregation fails, the guarantee is weak.")
+    if can_cost_both_totals(settings):
+        yield Notice(
+            "outdated-holdout",
+            f"An outdated hold-out rule raises the cost: the true bound is ε = {epsilon:g}.",
+            "The evaluation is charged on top of the training.",
+            'With table.holdout = "secret" the coordinator gets the same for less.',
+        )

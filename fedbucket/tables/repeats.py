@@ -1,0 +1,139 @@
+"""Find identifiers that repeat across the units which ε protects, by a column's name or by its values.
+
+This is a guess for the person who reviews a study. It decides nothing, and stays at the site.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+from fedbucket.tables.cells import is_absent, names_somebody
+from fedbucket.tables.normalising import level_key
+from fedbucket.tables.persons import are_measurements, names_person
+from fedbucket.tables.raw import RawColumn
+from fedbucket.tables.sources import Source, declaration_of, locate_columns, read_names, read_raw
+
+_RELATIVES = re.compile(
+    r"(?i)(mother|father|parent|child|baby|family|household|hh|case|fall)[\W_]*(id|no|nr|num|code)?"
+)
+_PLACES = re.compile(r"(?i)zip|post|plz|fips")
+_CODE = re.compile(r"(?i)[a-z][a-z_ /-]*\d[\d_/-]*")  # such as P-00417
+_TOKEN = re.compile(
+    r"(?i)(?=.*\d)(?=.*[a-z])[a-z\d+/=_-]{8,}|[\da-f]{8,}|\S+@\S+|\d{2,}(-\d{2,})+"
+)  # a hash, an address
+_DATE = re.compile(r"(?i)(19|20)\d\d-?(0\d|1[0-2]|w\d\d)(-?[0-3]\d)?|\d\d?-?([a-z]{3}|\d\d?-)-?(19|20)?\d\d")
+_SAMPLE = 1000  # distinct values, by which their form is judged
+_MANY = 30  # distinct values, from which a column is no plain category
+_MOST = 0.9  # the share of values that must have one form
+
+
+class Repeat(NamedTuple):
+    """A column of identifiers, and the largest number of protected units that share one."""
+
+    column: str
+    most_units: int
+
+
+def find_repeats(source: str | Path, person: str | None, agreed: Collection[str] = ()) -> list[Repeat]:
+    """Return the columns of identifiers whose values occur in several units; raises TaskError for what is no table.
+
+    Args:
+        person: the column that identifies a protected unit; None if each row is one.
+        agreed: the study's own columns. Only their names can mark them as identifiers.
+    """
+    names, declared = read_names(source), declaration_of(source)
+    source = Source.of(source, declared.model_copy(update={"columns": {}, "skip_malformed": True}))
+    own_names = {
+        name: names[places[0]]
+        for name, places in locate_columns(names, [*agreed, *filter(None, [person])], declared).items()
+        if places
+    }
+    unit = own_names.get(person or "")
+    unique = [name for name, places in locate_columns(names, names, source.declared).items() if len(places) == 1]
+    others = [name for name in unique if name != unit and (name not in own_names.values() or _is_named(name))]
+    columns = _read_candidates(source, others, unit)
+    units = columns.pop(unit or "", None)
+    repeats = []
+    for name, cells in columns.items():
+        by_unit = cells if units is None else [cell for cell, _ in dict.fromkeys(zip(cells, units, strict=True))]
+        counts = Counter(filter(None, by_unit))
+        if units is not None and 2 * counts["1"] > len(set(units)):  # it numbers each person's visits
+            continue
+        most = max(counts.values(), default=0)
+        if most > 1 and _are_identifiers(name, counts, by_unit):
+            repeats.append(Repeat(name, most))
+    return repeats
+
+
+def _is_named(column: str) -> bool:
+    return names_person(column) or names_somebody(column) or _RELATIVES.fullmatch(column) is not None
+
+
+def _read_candidates(source: Source, names: Sequence[str], unit: str | None) -> dict[str, list[str]]:
+    """Return the cells of `unit`, and of the columns that their first block does not rule out. Missing ones are ""."""
+    first = next(read_raw(source, names), None) if names else None
+    if first is None:
+        return {}
+    candidates = [name for name in names if _may_identify(name, _list_keys(first.columns[name], source))]
+    if not candidates:
+        return {}
+    columns: dict[str, list[str]] = {name: [] for name in filter(None, [*candidates, unit])}
+    for block in read_raw(source, list(columns)):
+        for name, cells in columns.items():
+            cells += _list_keys(block.columns[name], source)
+    return columns
+
+
+def _list_keys(column: RawColumn, source: Source) -> list[str]:
+    texts, indices = column.distinct()
+    keys = ["" if is_absent(text) or text in source.declared.missing else level_key(text) for text in texts]
+    return [keys[index] for index in indices.tolist()]
+
+
+def _may_identify(name: str, cells: Sequence[str]) -> bool:
+    counts = Counter(filter(None, cells))
+    if are_measurements(counts):
+        return False
+    is_spread = 4 * max(counts.values(), default=0) <= counts.total()
+    has_codes = all(len(text) <= 128 for text in counts) and not _PLACES.search(name)
+    return _is_named(name) or (is_spread and has_codes)
+
+
+def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str]) -> bool:
+    if names_person(name) and len(counts) > 2:
+        return True
+    if len(counts) < _MANY and len(counts) ** 2 < counts.total():
+        return False
+    if _is_named(name):
+        return True
+    sample = list(counts)[:_SAMPLE]
+    if _are_mostly(sample, _DATE.fullmatch):
+        return False
+    if all(text.isdecimal() and len(text) < 30 for text in counts):
+        return _are_serial_numbers(counts, cells)
+    prefixes = {re.sub(r"\d+", "", text) for text in sample}  # diagnosis codes have many
+    return _are_mostly(sample, _TOKEN.fullmatch) or (len(prefixes) <= 2 and _are_mostly(sample, _CODE.fullmatch))
+
+
+def _are_mostly(texts: Sequence[str], has_form: Callable[[str], object]) -> bool:
+    return sum(bool(has_form(text)) for text in texts) >= _MOST * len(texts)
+
+
+def _are_serial_numbers(counts: Counter[str], cells: Sequence[str]) -> bool:
+    """Return whether whole numbers look assigned. Ages, years and amounts repeat too, and must not."""
+    numbers = sorted(map(int, counts))
+    low, high = numbers[0], numbers[-1]
+    if (low >= 1850 and high <= 2100) or 2 * sum(number % 10 == 0 for number in numbers) > len(numbers):
+        return False
+    is_consecutive = len(numbers) >= _MOST * (high - low + 1)
+    runs = 1 + sum(before != after for before, after in pairwise(filter(None, cells)))
+    is_grouped = len(counts) >= _MOST * runs
+    is_balanced = len(set(counts.values())) == 1
+    if is_consecutive:
+        return low >= 1000 or (low <= 1 and (is_grouped or is_balanced))
+    repeats_often = len(counts) <= _MOST * counts.total()
+    is_sparse = high - low > 20 * counts.total()  # so that values would rarely repeat by chance
+    return repeats_often and (is_sparse or (is_grouped and low >= 1000))
