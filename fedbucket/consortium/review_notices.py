@@ -109,7 +109,11 @@ def _list_charged_weakenings(review: Review) -> list[str]:
     if not weakenings or previous is None or previous.guarantee is None or review.total is None:
         return weakenings
     before = compute_total_epsilon(review.client, previous, review.total.delta)
-    return list_weakenings(_as_charged(previous, before), _as_charged(review.settings, review.total))
+    earlier, later = _as_charged(previous, before), _as_charged(review.settings, review.total)
+    weakenings = list_weakenings(earlier, later)
+    if earlier.guarantee and later.guarantee and earlier.guarantee.in_words == later.guarantee.in_words:
+        return [each.replace(f" ({later.guarantee.in_words})", "") for each in weakenings]  # the cost states these
+    return weakenings
 
 
 def _as_charged(settings: FederationSettings, total: TotalEpsilon) -> FederationSettings:

@@ -12,8 +12,9 @@ from fedbucket.exchange.promise import epsilon_if_masks_fail
 from fedbucket.exchange.settings import FederationSettings, check_identifier, validate
 from fedbucket.exchange.settings.external import EXTERNAL, INITIAL_WEIGHTS
 from fedbucket.exchange.weights import layout
+from fedbucket.learners.proposals.defaults import FEWEST_MASKED
 from fedbucket.learners.tasks.initial_weights import given_weights
-from fedbucket.scaffold.protection import FEWEST_MASKED, create_keys, format_privacy
+from fedbucket.scaffold.protection import create_keys, format_privacy
 
 DEFAULT_ROUNDS, DEFAULT_CLIP_NORM = 10, 1.0
 

@@ -88,7 +88,7 @@ def test_verbose_adds_the_rounds_and_the_objects():
 @pytest.mark.parametrize(
     ("options", "warning"),
     [
-        (("--model", "glm"), "warning: intervals are likely to be withheld"),
+        (("--model", "glm"), "warning: Intervals are likely to be withheld"),
         (("--no-privacy",), "no differential privacy"),
         (("--no-privacy", "--model", "glm"), "warning: "),
         (("--no-privacy", "--model", "trees"), "warning: Boosted trees have no differential privacy"),
@@ -113,7 +113,7 @@ def test_a_setting_whose_omission_selects_a_superseded_method_is_named(line):
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("mechanism", "warning"),
-    [("dp-sgd", "warning: the noise will probably swamp"), ("ornstein-uhlenbeck", "warning: Nothing will be learned")],
+    [("dp-sgd", "warning: The noise will probably swamp"), ("ornstein-uhlenbeck", "warning: Nothing will be learned")],
 )
 def test_noise_that_swamps_a_task_is_a_warning(
     mechanism,
@@ -128,7 +128,7 @@ def test_a_person_who_is_asked_sees_the_privacy_and_the_warnings_first(monkeypat
     run("new", "study", "--model", "glm", "--from", *write_sites("ab"))
     before, _, after = start("--task", "table", input="y").partition("Publish this?")
     assert "ε = 4 per row" in before
-    assert "warning: intervals" in before
+    assert "warning: Intervals" in before
     assert "ε = 4" not in after
 
 

@@ -31,7 +31,7 @@ def test_a_new_study_of_an_earlier_draft_gets_the_new_method_and_a_forecast(tmp_
     parties = consortium(tmp_path, PRIVATE)
     printed = parties.parent(f"{FIRST} --set privacy.epsilon=1")
     assert (study(parties).table.glm.version, study(parties).rounds) == (2, 25)
-    assert "intervals are likely to be withheld" in printed
+    assert "Intervals are likely to be withheld" in printed
     assert "secure aggregation with all sites required" in printed
     assert "method of version 1" in parties.parent(f"{FIRST} --name old --set table.glm.version=1")
     assert (study(parties, "old").table.glm.version, study(parties, "old").rounds) == (1, 12)

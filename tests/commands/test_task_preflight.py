@@ -105,7 +105,7 @@ def test_a_library_that_the_approver_lacks_is_reported_and_refuses_nothing(tmp_p
     assert (found["fits"], found["preflight"]["outcome"]) == (False, "not run")
     done = grove.approve("alder", "--other-budget", "5")
     assert done.exit_code == 0
-    assert "preflight not run" in text(done)
+    assert "The task was not tried" in text(done)
     assert "only_in_the_function" in text(done)
 
 

@@ -155,7 +155,7 @@ def test_a_review_has_at_most_150_words_and_the_decision_on_its_first_screen(bro
     folders.start("sites", terms, table=count, rounds=1)
     folders.start("exact", terms, privacy={"mechanism": "none"})
     folders.start("torch", terms | {"task_sha256": sha256(task.read_bytes())}, task=task, table=None)
-    warnings = {"sites": "our own figures", "exact": "can reconstruct single rows", "torch": "Custom code runs"}
+    warnings = {"sites": "own figures", "exact": "can reconstruct single rows", "torch": "Custom code runs"}
     with serve_console(str(folders.file("alder"))) as console, browser.new_context(viewport=SCREEN) as context:
         person = Person(context, console.link, has_mouse=True)
         home = person.page.url

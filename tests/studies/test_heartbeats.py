@@ -201,7 +201,7 @@ def test_start_and_status_show_when_each_member_was_last_seen(parties):
     status = parties.parent("status --study readmission")
     assert f"lyon 3 days ago, with fedbucket {fedbucket.__version__}" in status
     for output in (started, status):
-        assert "warning: no sign of life for over a day from lyon (last seen 3 days ago)." in output
+        assert "warning: There is no sign of life for over a day from lyon (last seen 3 days ago)." in output
         assert "unknown" not in output
     liveness = json.loads(parties.parent("status --study readmission --json"))["liveness"]
     assert liveness["members"]["lyon"]["last_seen"] // DAY == 3
@@ -223,7 +223,7 @@ def test_a_new_consortium_says_that_no_sign_of_life_has_come_yet(tmp_path):
 def test_leaving_out_a_member_that_may_run_the_first_version_does_not_skip_the_question(parties):
     parties.admit("basel")
     start = "start federation.toml --purpose why --without basel"
-    assert "the version of basel is unknown" in parties.parent(f"{start} --name first")
+    assert "version of basel is unknown" in parties.parent(f"{start} --name first")
     parties.store.create(str(keys.Answer("cardio.first", "basel", 0, False)), b"")
     assert "basel may still run 0.2.0" in parties.parent(start, status=1)
     parties.run("basel", "client run client.toml --once")
@@ -238,7 +238,7 @@ def test_a_study_that_the_first_version_reads_warns_once_a_newer_one_exists(part
     assert "0.2.0" not in parties.parent("start old.toml --purpose why --name before")
     parties.parent("start federation.toml --purpose why")
     warned = parties.parent("start old.toml --purpose why --name after")
-    assert "the version of basel is unknown" in warned
+    assert "version of basel is unknown" in warned
     assert "cardio.readmission needs a later version" in warned
 
 

@@ -198,7 +198,7 @@ def test_approve_shows_the_warning(tmp_path):
     with (tmp_path / "alder/rows.csv").open("a") as file:
         file.write("\nyes,no,one cell too many\nyes,no\n")
     grove.start()
-    assert "WARNING: one malformed line" in text(grove.approve("alder"))
+    assert "not as agreed. One malformed line" in text(grove.approve("alder"))
 
 
 @pytest.mark.lengthy

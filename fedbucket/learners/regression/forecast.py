@@ -103,7 +103,7 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
     notices.append(
         Notice(
             "excess-noise",
-            f"The intervals are likely to be withheld with {count(study.rows, f'declared {unit}')} and "
+            f"Intervals are likely to be withheld with {count(study.rows, f'declared {unit}')} and "
             f"{count(fit.sums.slopes, 'term')}{condition}.",
             remedy=f"What would help: {remedies}.",
         )
