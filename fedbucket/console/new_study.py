@@ -8,7 +8,7 @@ from typing import Any
 from flask import Blueprint, abort, request, url_for
 from werkzeug.datastructures import MultiDict
 
-from fedbucket.console import proposals, study_form, study_source
+from fedbucket.console import form_choices, proposals, study_source
 from fedbucket.console.pages import current_party, read_field, render
 from fedbucket.console.study import explain_no_scoring
 from fedbucket.console.study_form import StudyForm
@@ -69,7 +69,10 @@ def check() -> str | tuple[str, int]:
         if "upload" in request.files:
             return _render_form(consortium, study_source.from_upload(request.files["upload"], consortium.members))
         source = _read_source(consortium) or abort(400, "Start again from New study.")
-        if read_field("edit") or read_field("add"):
+        switched = _render_other_table(consortium) if _is_other_table(source) else None
+        if switched is not None:
+            return switched, 422
+        if read_field("edit") or read_field("add") or read_field("add_interaction"):
             return _render_form(consortium, source, request.form)
         name = read_field("new_name") or _suggest_name(consortium)
         fields = [(key, value) for key, value in request.form.items(multi=True) if key != "new_name"]
@@ -115,17 +118,18 @@ def _render_form(
     if source is None:
         return render("new_study.html", source=None, **values)
     if form is None:
-        form = study_form.fill_defaults(source)
+        form = form_choices.fill_defaults(source)
         form.setlist("included", list(consortium.members.signing_keys))
     finished = [each.settings for each in consortium.studies if each.study.state == "finished" and each.settings]
     return render(
         "new_study.html",
         source=source,
         form=form,
-        choices=study_form,
+        choices=form_choices,
         offers=consortium.offers,
         models=[settings for settings in finished if explain_no_scoring(settings) is None],
         criteria=[*zip(*map(form.getlist, ("column", "condition", "value")), strict=False)],
+        interactions=[*zip(form.getlist("first"), form.getlist("second"), strict=False)],
         **values,
     )
 
@@ -146,20 +150,25 @@ def _prepare(consortium: _Consortium, source: Source, name: str) -> PreparedStud
     asked = StudyRequest(
         _check_name(name),
         _read_purpose(),
-        {"privacy": form.read_privacy(), **_keep_sizes(source, members, included), **_read_other_settings()},
+        {
+            **form.list_kept_settings(),
+            "privacy": form.read_privacy(),
+            **_keep_sizes(source, members, included),
+            **_read_other_settings(),
+        },
         without=[client for client in members.signing_keys if client not in included],
         masked=None if can_mask(len(included), form.is_per_site) else False,
         analysis=analysis,
         event_rate=form.event_rate,
         scope=form.read_scope(),
-        table=_read_table(consortium, included),
+        table=_read_table(consortium, source, included),
     )
     return prepare_study(FromDraft(store, members, form.narrow_draft(), earlier=source.earlier), asked)
 
 
 def _read_validated(consortium: _Consortium) -> Table | None:
     study = read_field("validated")
-    if read_field("kind") != "validation" or study in (study_form.SCORE, study_form.COLUMN):
+    if read_field("kind") != "validation" or study in (form_choices.SCORE, form_choices.COLUMN):
         return None
     return read_study(consortium.store, consortium.members, study).table
 
@@ -178,14 +187,50 @@ def _read_purpose() -> str:
     return read_field("purpose")
 
 
-def _read_table(consortium: _Consortium, included: list[str]) -> str:
+def _read_table(consortium: _Consortium, source: Source, included: list[str]) -> str:
     label = read_field("table")
     offered = select_offers(consortium.offers, label)
     missing = [client for client in included if label and client not in offered]
     if missing:
         problem = f"{label!r} is not offered by {series(missing)}: ask for an offer, or untick them"
         raise RequestError("table", problem, related=["included"])
+    if _is_other_table(source):
+        problem = (
+            f"these are the columns of {_name_table(source.table_label)}, not of {_name_table(label)}. Upload a draft "
+            "with its own, or tick that it has the same"
+        )
+        raise RequestError("table", problem)
     return label
+
+
+def _is_other_table(source: Source) -> bool:
+    return not source.is_about(read_field("table")) and not read_field("same_columns")
+
+
+def _name_table(label: str) -> str:
+    return repr(label) if label else "the default table"
+
+
+def _render_other_table(consortium: _Consortium) -> str | None:
+    """Return the form on the columns of the chosen table; None if no study has used that."""
+    label = read_field("table")
+    studies = [
+        each
+        for each in study_source.list_schemas(consortium.studies)
+        if each.study and (each.study.table or "") == label
+    ]
+    if not studies:
+        return None
+    source = study_source.from_study(study_source.choose_widest(studies))
+    form = form_choices.fill_defaults(source)
+    for key in ("kind", "purpose", "included", "privacy", "epsilon", "new_name"):
+        form.setlist(key, request.form.getlist(key) or [""])
+    return _render_form(
+        consortium,
+        source,
+        form,
+        f"The form now has the columns of {_name_table(label)}. Choose the rows and the analysis again.",
+    )
 
 
 def _read_other_settings() -> dict[str, Any]:

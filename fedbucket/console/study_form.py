@@ -3,85 +3,39 @@
 Columns and levels go by position, because a page escapes their names. Every mistake is a `RequestError`.
 """
 
-import csv
-import io
 import math
 import tomllib
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 from werkzeug.datastructures import MultiDict
 
+from fedbucket.console.form_choices import (
+    AS_DRAFTED,
+    COLUMN,
+    SCORE,
+    find_drafted_kind,
+    list_events,
+    list_kinds,
+    split_criterion,
+    suggest_epsilon,
+)
 from fedbucket.console.study_source import Source
 from fedbucket.exchange.errors import RequestError, SettingsError
 from fedbucket.exchange.settings import Category, Table, validate
-from fedbucket.exchange.settings.cohort import Criterion
 from fedbucket.exchange.settings.models import MODELS
 from fedbucket.exchange.settings.validation import Score
 from fedbucket.learners.kinds import request_named
-from fedbucket.learners.proposals.defaults import MECHANISM, choose_epsilon, choose_unit, propose_privacy
+from fedbucket.learners.proposals.defaults import MECHANISM, choose_unit, propose_privacy
 from fedbucket.learners.proposals.options import FindModel
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
-from fedbucket.learners.proposals.schema import find_column
+from fedbucket.learners.proposals.schema import build_table, find_column
+from fedbucket.tables.inclusion import parse_criteria
 
-
-class Kind(NamedTuple):
-    """A kind of study that the form offers, and its value of `table.model`."""
-
-    title: str
-    question: str
-    model: str
-
-
-KINDS = {
-    "count": Kind("Count", "How many rows are eligible?", "counts"),
-    "baseline": Kind("Baseline table", "Who are they? “Table 1” of a paper.", "statistics"),
-    "odds": Kind("Odds ratios", "What is associated with an outcome?", "glm"),
-    "survival": Kind("Survival", "How long until an event?", "survival"),
-    "prediction": Kind("Prediction", "What is one case’s risk?", DEFAULT_MODEL),
-    "validation": Kind("Validation", "How well does a given model work?", "validation"),
-}
-CONDITIONS = {
-    "=": "is",
-    "in": "is one of",
-    "not in": "is none of",
-    ">=": "is at least",
-    ">": "is above",
-    "<=": "is at most",
-    "<": "is below",
-}
-SCORE, COLUMN = "a score", "a column"
-"""The values of the field `validated` that name no study."""
-
-_SIGNS = {"at_least": ">=", "above": ">", "at_most": "<=", "below": "<"}
-
-
-def fill_defaults(source: Source) -> MultiDict[str, str]:
-    """Return the fields of a form that starts from the source's own outcome, inputs and criteria."""
-    schema = source.schema
-    places = {name: str(place) for place, name in enumerate(schema.columns)}
-    form = MultiDict({"kind": "count", "privacy": "suggested", "table": source.table_label})
-    form["target"] = places[schema.target]
-    if len(schema.classes) == 2:
-        form["event"] = f"{places[schema.target]}:{schema.classes.index(schema.positive_class)}"
-    if schema.survival is not None:
-        form["time"] = places[schema.survival.time]
-        form["grid"] = ", ".join(f"{time:g}" for time in schema.survival.grid)
-    form.setlist("described", list(places.values()))
-    form.setlist("inputs", [places[name] for name in schema.features])
-    for name, criterion in schema.include.items():
-        for sign, value in _split_criterion(criterion):
-            form.update({"column": places[name], "condition": sign, "value": value})
-    return form
-
-
-def suggest_epsilon(source: Source, kind: str) -> float:
-    """Return the default ε of a kind of study. A model takes that of the source, if that is a private model too."""
-    inherited = (source.draft.get("privacy") or {}).get("epsilon")
-    return choose_epsilon(KINDS[kind].model, source.schema.model, inherited)
+_WITHOUT_FIELD = ("ridge", "robust", "ties")  # of a regression
 
 
 @dataclass(frozen=True)
@@ -98,15 +52,27 @@ class StudyForm:
 
     @property
     def kind(self) -> str:
-        """A key of `KINDS`."""
-        if self._read("kind") not in KINDS:
+        """A key of `list_kinds`."""
+        if self._read("kind") not in list_kinds(self.source):
             raise RequestError("kind", "choose one")
         return self._read("kind")
 
     @property
+    def model(self) -> str:
+        """The usual `table.model` of its kind."""
+        return list_kinds(self.source)[self.kind].model
+
+    @property
+    def is_drafted_kind(self) -> bool:
+        """Whether it asks for the kind of an uploaded draft, whose further settings then stay."""
+        return self.kind == find_drafted_kind(self.source)
+
+    @property
     def is_per_site(self) -> bool:
         """Whether each site's own figures are asked for."""
-        return MODELS[KINDS[self.kind].model].is_report and bool(self._read("per_site"))
+        if self.kind == AS_DRAFTED:
+            return self.source.schema.per_site
+        return MODELS[self.model].is_report and bool(self._read("per_site"))
 
     @property
     def event_rate(self) -> float | None:
@@ -126,22 +92,25 @@ class StudyForm:
         if epsilon is None:
             raise RequestError("epsilon", "is missing")
         privacy = self.source.draft.get("privacy") or {}
-        if privacy.get("mechanism") != MECHANISM or privacy.get("unit") == "client":
-            return propose_privacy(epsilon, choose_unit(bool(self.source.schema.person), KINDS[self.kind].model))
+        suits_sums = privacy.get("mechanism") == MECHANISM and privacy.get("unit") != "client"
+        if not suits_sums and not (self.kind == AS_DRAFTED and "epsilon" in privacy):
+            return propose_privacy(epsilon, choose_unit(bool(self.source.schema.person), self.model))
         return privacy | {"epsilon": epsilon}
 
     def read_scope(self) -> Scope:
         """Return the outcome and the criteria. A validated model keeps its own criteria on the other columns."""
         criteria = self._read_criteria()
         for name, criterion in (self.validated.include if self.validated else {}).items():
-            criteria.setdefault(name, _split_criterion(criterion))
+            criteria.setdefault(name, split_criterion(criterion))
         include = [f"{name} {sign} {value}" for name, conditions in criteria.items() for sign, value in conditions]
         target = self._read_outcome() if self.kind in {"odds", "prediction"} else None
         return Scope(target, include=include, is_private=self._read("privacy") != "none")
 
-    def read_analysis(self, find_model: FindModel) -> ModelRequest:
-        """Return the request of the chosen kind."""
-        model = KINDS[self.kind].model
+    def read_analysis(self, find_model: FindModel) -> ModelRequest | None:
+        """Return the request of the chosen kind; None for the draft's own analysis."""
+        if self.kind == AS_DRAFTED:
+            return None
+        model = self.model
         if self.kind == "prediction":
             model = self._read("method") or model
         readers: dict[str, Callable[[], dict[str, Any]]] = {
@@ -154,12 +123,34 @@ class StudyForm:
         }
         return request_named(model).from_options(model, readers[self.kind](), find_model)
 
+    def list_kept_settings(self) -> dict[str, Any]:
+        """Return the settings of an uploaded draft for which the form has no field, by path."""
+        schema, draft = self.source.schema, self.source.draft
+        is_other_method = self.kind == "prediction" and self._read("method") not in ("", schema.model)
+        if not self.is_drafted_kind or self.kind == AS_DRAFTED or is_other_method:
+            return {}
+        section = draft["table"].get(schema.model, {})
+        names = [name for name in section if not schema.is_regression or name in _WITHOUT_FIELD]
+        kept = {f"table.{schema.model}.{name}": section[name] for name in names}
+        was_exact = draft.get("privacy", {}).get("mechanism") == "none"
+        has_only_curves = self.kind == "survival" and not self._read_inputs()
+        if was_exact == (self._read("privacy") == "none") and has_only_curves == schema.has_only_curves:
+            kept["rounds"] = draft.get("rounds")
+        return kept
+
     def narrow_draft(self) -> dict[str, Any]:
         """Return the source's draft with only the chosen columns, and without another kind's own settings."""
         schema, draft = self.source.schema, deepcopy(self.source.draft)
         table = draft["table"]
+        self._apply_words(table)
+        if self.kind == AS_DRAFTED:
+            criteria = parse_criteria(schema, self.read_scope().include or ())
+            table["include"] = {name: criterion.model_dump(mode="json") for name, criterion in criteria.items()}
+            return draft
         for name in ("include", "baseline", "per_site", *schema.sections):
             table.pop(name, None)
+        if self.is_drafted_kind and self.kind == "baseline" and schema.baseline is not None:
+            table["baseline"] = {}  # it asks for means, also without groups
         if schema.sections:
             table["model"] = DEFAULT_MODEL
         if self.validated is not None:
@@ -168,13 +159,27 @@ class StudyForm:
         kept = self._list_kept_columns() or list(table["columns"])
         if self.kind in {"odds", "survival", "prediction"} or table["target"] not in kept:
             _move_target(table, self._read_outcome() if self.kind != "baseline" else self._find_target(kept))
-        if MODELS[KINDS[self.kind].model].is_descriptive:
+        if MODELS[self.model].is_descriptive and not self.is_drafted_kind:
             table["outcome_required"] = False  # the form names no outcome, so no row is left out for lack of one
         dropped = [name for name in table["columns"] if name not in kept]
         table["columns"] = {name: column for name, column in table["columns"].items() if name in kept}
         table["ignore"] = [name for name in (*table.get("ignore", ()), *dropped) if name not in kept]
         table["learned"] = [name for name in table.get("learned", ()) if name in kept]
         return draft
+
+    def _apply_words(self, table: dict[str, Any]) -> None:
+        """Give a `[table]` the form's noun, labels, units and reference levels. An emptied field removes one."""
+        if "noun" in self.fields:
+            table["noun"] = self._read("noun") or None
+        for place, name in enumerate(self.source.schema.columns):
+            column = table["columns"][name]
+            for setting in ("label", "unit"):
+                if f"{setting}-{place}" in self.fields:
+                    column[setting] = self._read(f"{setting}-{place}") or None
+            if f"reference-{place}" in self.fields:
+                levels = {str(index): level for index, level in enumerate(column.get("levels", ()))}
+                column["reference"] = levels.get(self._read(f"reference-{place}"))
+        build_table(table, {"label": "labels", "unit": "units", "reference": "reference_levels"})
 
     def _list_kept_columns(self) -> list[str] | None:
         """Return the columns that stay, for the kinds that use every column; None for the others."""
@@ -204,7 +209,8 @@ class StudyForm:
         column = self.source.schema.columns[name]
         assert isinstance(column, Category), "only a category has events"
         first, second = column.levels
-        is_default = level == second and column.reference is None
+        place = list(self.source.schema.columns).index(name)
+        is_default = level == second and column.reference is None and not self._read(f"reference-{place}")
         references = [] if is_default else [f"{name}={first if level == second else second}"]
         return self._read_terms() | {"family": "binomial", "references": references}
 
@@ -216,17 +222,33 @@ class StudyForm:
         return self._read_terms() | {"time": time, "event": event, "group": group, "grid": self._read_grid()}
 
     def _read_terms(self) -> dict[str, Any]:
-        main, inputs = self._read_column("main"), self._read_inputs()
-        if main is not None and main not in inputs:
+        terms = self._read_inputs()
+        main = self._read_column("main")
+        if main is not None and not {main, f"log({main})"} & set(terms):
             raise RequestError("main_input", f"tick {main!r} among the inputs too", related=["inputs"])
-        return {"inputs": inputs or [""], "main_input": main, "site_effects": bool(self._read("site_effects"))}
+        pairs = zip(self.fields.getlist("first"), self.fields.getlist("second"), strict=False)
+        interactions = [":".join(self._name_term(place, terms) for place in pair) for pair in pairs if any(pair)]
+        return {
+            "inputs": terms or [""],
+            "main_input": main,
+            "interactions": interactions,
+            "site_effects": bool(self._read("site_effects")),
+        }
+
+    def _name_term(self, place: str, terms: list[str]) -> str:
+        """Return the input that a column gives: itself, or else its logarithm."""
+        name = self._name_column("interactions", place)
+        if not {name, f"log({name})"} & set(terms):
+            raise RequestError("interactions", f"tick {name!r} among the inputs too", related=["inputs"])
+        return name if name in terms else f"log({name})"
 
     def _read_inputs(self) -> list[str]:
         outcomes = {self._read_outcome(), self._read_column("time") if self.kind == "survival" else None}
         inputs = [name for name in self._read_columns("inputs") if name not in outcomes]
         if not inputs and self.kind != "survival":
             raise RequestError("inputs", "tick at least one besides the outcome")
-        return inputs
+        logged = self._read_columns("logged") if self.kind != "prediction" else []
+        return [f"log({name})" if name in logged else name for name in inputs]
 
     def _read_validation(self) -> dict[str, Any]:
         validated, horizon = self._read("validated"), self._read_number("horizon")
@@ -294,16 +316,6 @@ class StudyForm:
         return self.fields.get(field, "").strip()
 
 
-def list_events(schema: Table) -> dict[str, tuple[str, str]]:
-    """Return the column and the level of each possible event, by its value in the form."""
-    return {
-        f"{place}:{index}": (name, level)
-        for place, (name, column) in enumerate(schema.columns.items())
-        if isinstance(column, Category) and len(column.levels) == 2
-        for index, level in reversed(list(enumerate(column.levels)))
-    }
-
-
 def _count_levels(column: object) -> int:
     return len(getattr(column, "levels", ()))
 
@@ -313,16 +325,6 @@ def _move_target(table: dict[str, Any], target: str) -> None:
     columns: Mapping[str, Any] = table["columns"]
     table["target"] = target
     table["task"] = "classification" if columns[target]["kind"] == "category" else "regression"
-
-
-def _split_criterion(criterion: Criterion) -> list[tuple[str, str]]:
-    if criterion.one_of is None:
-        return [(_SIGNS[name], str(bound).removesuffix(".0")) for name, bound in criterion.bounds.items()]
-    if len(criterion.one_of) == 1 and criterion.one_of[0]:
-        return [("=", criterion.one_of[0])]
-    line = io.StringIO()
-    csv.writer(line, quoting=csv.QUOTE_ALL).writerow(criterion.one_of)
-    return [("in", line.getvalue().strip())]
 
 
 def _parse_score(text: str, schema: Table) -> Score:

@@ -38,6 +38,15 @@ class Source:
         return validate(Table, self.draft.get("table", {}), "the draft's [table]")
 
     @property
+    def is_whole_study(self) -> bool:
+        """Whether it is an uploaded federation.toml, whose analysis the form keeps. An invitation has no name."""
+        return self.earlier is None and "name" in self.draft
+
+    def is_about(self, label: str) -> bool:
+        """Return whether these are the columns of the table with this label. A draft that names none suits any."""
+        return label == self.table_label or (self.is_whole_study and not self.table_label)
+
+    @property
     def table_label(self) -> str:
         """The name of the offered table; empty for the tables that members joined with."""
         return str(self.draft.get("study", {}).get("table") or "")

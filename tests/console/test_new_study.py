@@ -4,13 +4,16 @@ import html
 import io
 import re
 
+import lxml.html
 import pytest
+import tomlkit
 from werkzeug.datastructures import MultiDict
 
 from fedbucket.exchange.consortium import list_studies
 from fedbucket.exchange.public import read_settings
 from tests.console.hospitals import AGE, DIED, DRAFT, KIDNEY, MONTHS, READMITTED, Hospitals
 from tests.console.visitor import ORIGIN, Visitor, text
+from tests.support.member_folders import run
 
 pytestmark = pytest.mark.lengthy
 
@@ -161,3 +164,68 @@ def test_a_mistake_returns_the_form_with_its_field_and_without_flags(coordinator
     assert (page.status_code, "Check the study" in page.text) == (422, True)
     assert re.search(problem, alert)
     assert "--" not in alert
+
+
+def read_form(page):
+    """Return what a browser would post from the form of a new study."""
+    form = next(form for form in lxml.html.fromstring(page.text).forms if "purpose" in form.inputs)
+    return MultiDict(form.form_values()).to_dict(flat=False)
+
+
+TERMS = {"inputs": ["kidney_disease", "log(age)"], "interactions": [["log(age)", "kidney_disease"]], "version": 2}
+ANALYSES = {
+    "logistic": {"glm": TERMS | {"family": "binomial", "main_input": "log(age)", "site_effects": ["c0"], "ridge": 2.0}},
+    "cox": {
+        "survival": TERMS
+        | {"time": "months", "event": "yes", "grid": [12.0], "group": "kidney_disease", "ties": "breslow"}
+    },
+    "poisson": {"glm": TERMS | {"family": "poisson", "robust": True}},
+}
+
+
+@pytest.mark.parametrize("name", ANALYSES)
+def test_the_form_keeps_the_whole_of_an_uploaded_draft(hospitals, coordinator, name):
+    draft = tomlkit.parse(DRAFT).unwrap() | {"rounds": 13, "privacy": {"mechanism": "none"}}
+    draft |= {"client": [{"id": "c0", "examples": 100}], "round": {"quorum": 1, "deadline": "3h"}}
+    table = draft["table"]
+    table.pop("holdout", None)
+    table |= ANALYSES[name] | {"model": next(iter(ANALYSES[name])), "noun": "patient"}
+    if name == "poisson":
+        table |= {"task": "regression", "target": "months"}
+    used = {"age", "kidney_disease", table["target"], "months" if name == "cox" else None}
+    table["columns"] = {heading: column for heading, column in table["columns"].items() if heading in used}
+    table["columns"]["kidney_disease"] |= {"label": "CKD", "reference": "yes"}
+    file = hospitals.root / "parent" / f"{name}.toml"
+    file.write_text(tomlkit.dumps(draft))
+    hospitals.parent(f"start {file.name} --purpose Why? --name {name}-2")
+    form = read_form(post(coordinator, "new", {"upload": (io.BytesIO(file.read_bytes()), file.name)}))
+    own = propose(hospitals, coordinator, **form | {"purpose": "Why?", "new_name": name})
+    typed = read_settings(hospitals.store, f"cardio.{name}-2")
+    assert own.model_dump(exclude={"name"}) == typed.model_dump(exclude={"name"})
+
+
+def test_the_form_sets_labels_and_reference_levels(hospitals, coordinator):
+    words = {f"label-{AGE}": "Age at entry", f"unit-{AGE}": "years", f"reference-{KIDNEY}": "1"}
+    columns = propose(hospitals, coordinator, **ODDS, **words).table.columns
+    assert (columns["age"].label, columns["age"].unit) == ("Age at entry", "years")
+    assert columns["kidney_disease"].reference == "yes"
+
+
+def test_another_table_does_not_get_the_columns_of_this_one(hospitals, coordinator):
+    for member in MEMBERS:
+        data = hospitals.root / member / "wards.csv"
+        data.write_text(f"age,{member}\n50,no\n")
+        run(
+            "offer",
+            data.with_name("client.toml"),
+            "--table",
+            "wards",
+            "--data",
+            data,
+            "--yes",
+            env={"XDG_STATE_HOME": str(data.parent)},
+        )
+    assert "not of 'wards'" in text(check(coordinator, table="wards"))
+    fields = {"kind": "baseline", "described": [AGE, KIDNEY], "same_columns": "yes", "new_name": "wards"}
+    propose(hospitals, coordinator, table="wards", **fields)
+    assert read_form(check(coordinator, table="wards"))["source"] == ["cardio.wards"]
