@@ -30,7 +30,6 @@ from fedbucket.learners.sums.learner import run_in_memory
 from fedbucket.learners.sums.plans import learner_of
 from fedbucket.scaffold.trial import federation_from
 from fedbucket.tables.columns import Columns, Split, join_columns, read_split
-from fedbucket.tables.sources import with_holdout_key
 
 _FIGURES = ("auc", "log_loss", "r2")
 
@@ -55,7 +54,7 @@ def draw_split(lines: list[str], rows: int, settings: FederationSettings, genera
             drawn = generator.integers(1, len(lines), rows // len(settings.roster))
             path = Path(scratch, f"{site}.csv")
             path.write_text("\n".join([lines[0], *(lines[index] for index in drawn)]))
-            splits.append(read_split(with_holdout_key(path, generator.bytes(32)), table))
+            splits.append(read_split(path, table, holdout_key=generator.bytes(32)))
     return Split(join_columns([each.training for each in splits]), join_columns([each.held_out for each in splits]))
 
 

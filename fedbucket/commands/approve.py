@@ -274,6 +274,7 @@ def _print_review(review: Review, sheet: Path | None, is_full: bool) -> None:
     summary = summarize_review(review)
     if summary.danger is not None:
         _print_wrapped(str(summary.danger), "WARNING: ")
+        echo_lines(summary.danger.snippet_lines)
     _print_wrapped(summary.purpose, "")
     proposer = f", from {summary.coordinator}" if summary.coordinator else ""
     heading = f"{summary.kind} {review.settings.name}{proposer}, for {review.client}"

@@ -39,7 +39,7 @@ from fedbucket.runs.folder import find_client_files
 from fedbucket.tables.file_section import format_declaration, place_headings, update_declaration
 from fedbucket.tables.fitness import assess
 from fedbucket.tables.progress import show_reading
-from fedbucket.tables.sources import Source, with_holdout_key
+from fedbucket.tables.sources import Source
 from fedbucket.wording import some
 
 
@@ -125,13 +125,13 @@ def _check_table(
     assert settings.table is not None, "only a table has a schema"
     folder = client.resolve().parent
     key = preview_holdout_key(settings, own)
-    source = with_holdout_key(client_source(folder, own, cache), key)
+    source = client_source(folder, own, cache)
     is_private = settings.guarantee is not None
-    fitness = assess(source, settings.table, is_private)
+    fitness = assess(source, settings.table, is_private, holdout_key=key)
     for _ in range(2 * fix):  # another encoding can reveal more columns
         if fitness.proposed is not None:
             _write_declaration(client, fitness.proposed, own.table_name)
-            fitness = assess(source := Source.of(source, fitness.proposed), settings.table, is_private)
+            fitness = assess(source := Source.of(source, fitness.proposed), settings.table, is_private, holdout_key=key)
             own = read_client(client).with_table(own.table_name)
     task = find_task_file(folder, own, settings)
     is_tried = fitness.checked.trained and not fitness.problems  # an unfit table is reported without the task

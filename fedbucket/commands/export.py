@@ -2,28 +2,27 @@
 
 import time
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import click
 
 from fedbucket.commands.naming import RUN, STUDY, NamingCommand
 from fedbucket.commands.terminal import FILE, TASK, plain_errors
-from fedbucket.exchange.errors import RunStopped
-from fedbucket.exchange.keys import consortium_of
-from fedbucket.exchange.model_file import PERSONALIZED
-from fedbucket.exchange.public import newest_model
 from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.visible import visible
-from fedbucket.exchange.weights import layout
-from fedbucket.files import replacing
-from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.models.site_format import list_unapplied
 from fedbucket.models.table_model import TableModel
-from fedbucket.report.ending import explain_no_answer
 from fedbucket.report.recorded import Recorded
 from fedbucket.report.text import list_warnings
 from fedbucket.runs import export
-from fedbucket.runs.lookup import is_bucket, model_file, parent_bucket, recorded, run_path
+from fedbucket.runs.export_files import (
+    awaits_model,
+    export_adapter,
+    export_metrics,
+    export_publication,
+    find_recorded_task,
+    write_model,
+)
+from fedbucket.runs.lookup import is_bucket, model_file, recorded, run_path
 from fedbucket.runs.table_models import find_table_model
 
 _PAUSE = 15  # seconds between two exports of a run in progress
@@ -91,11 +90,11 @@ def command(
     with plain_errors(form if form in ("mlflow", "tensorboard") else None):
         if out is None and is_bucket(run) and form != "mlflow":
             raise click.UsageError("for a bucket name the folder with --out FOLDER")
-        while follow and is_bucket(run) and _awaits_model(run, federation):
+        while follow and is_bucket(run) and awaits_model(run, federation):
             time.sleep(_PAUSE)
         while True:
             found = recorded(run, federation)
-            where = _export(found, model_file(run, federation), form, out or _folder(run, form))
+            where = export_metrics(found, model_file(run, federation), form, out or _folder(run, form))
             if found.finished or not follow:
                 break
             time.sleep(_PAUSE)
@@ -108,13 +107,7 @@ def _export_publication(run: str, federation: str | None, form: str, out: str | 
     if out is None and is_bucket(run):
         raise click.UsageError("for a bucket name the folder with --out FOLDER")
     found = recorded(run, federation)
-    if found.result.answer is None:
-        reason = found.run.warning or explain_no_answer(found.run)
-        raise RunStopped(f"{found.run.name} has no result to export. {reason} See `fedbucket status`.")
-    folder = Path(out) if out else run_path(run) / form
-    paths = [export.to_docx(found, folder)] if form == "docx" else export.to_svg(found, folder)
-    if not paths:
-        raise RunStopped(f"{found.run.name} has no figure: `--to docx` writes its methods")
+    paths = export_publication(found, form, Path(out) if out else run_path(run) / form)
     _print_warnings(found)
     return "\n".join(map(str, paths))
 
@@ -124,36 +117,20 @@ def _print_warnings(found: Recorded) -> None:
         click.echo(line, err=True)
 
 
-def _awaits_model(run: str, federation: str | None) -> bool:
-    store, name = parent_bucket(run, federation)
-    return consortium_of(name) is not None and newest_model(store, name) is None
-
-
 def _export_peft(run: str, federation: str | None, out: str | None, task_path: Path | None) -> Path:
     """Return the adapter's folder."""
-    from fedbucket.learners.neural.peft_base import BASE_FOLDER, names_own_base  # these import torch
-    from fedbucket.learners.neural.peft_export import save_adapter
-    from fedbucket.learners.neural.peft_models import OTHER_WEIGHTS
-    from fedbucket.learners.neural.task import load_task
-    from fedbucket.learners.neural.weights import load_into
-
     is_file = not is_bucket(run) and Path(run).is_file()
     if is_file or is_bucket(run):
         if out is None or task_path is None:
             raise click.UsageError("for a bucket or a model file, name the task with --task and the folder with --out")
     elif task_path is None:
-        if not str(recorded_task := recorded(run, federation).summary.get("task")).endswith((".py", "/")):
+        task_path = find_recorded_task(run, federation)
+        if task_path is None:
             raise click.UsageError("the run has recorded no task module: name it with --task")
-        task_path = run_path(run) / str(recorded_task)
-    task, folder = load_task(task_path), Path(out) if out else run_path(run) / "peft"
+    folder = Path(out) if out else run_path(run) / "peft"
     weights = Path(run).read_bytes() if is_file else model_file(run, federation)
-    load_into(module := task.model(0), weights)
-    if (owner := layout.layout_of(weights).metadata.get(PERSONALIZED)) is not None:
-        click.echo(f"privacy: {NOT_COVERED}", err=True)
-    if others := save_adapter(task, module, folder, owner, exchanged=layout.layout_of(weights).tensors):
-        click.echo(f"{len(others)} trained tensors are no part of the adapter: they are in {OTHER_WEIGHTS}", err=True)
-    if names_own_base(folder):
-        click.echo(f"no published model equals the task's base: load the adapter on {folder / BASE_FOLDER}", err=True)
+    for line in export_adapter(weights, task_path, folder):
+        click.echo(line, err=True)
     return folder
 
 
@@ -164,7 +141,7 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
     model = _find_fitted_model(run, federation, out, ".onnx")
     declared = read_client(client).file if client else None
     content = to_onnx(model, declared)
-    path = _write_model(model, content, Path(out) if out else run_path(run) / "onnx", ".onnx")
+    path = write_model(model, content, Path(out) if out else run_path(run) / "onnx", ".onnx")
     lines = [
         f"The graph expects {f'values as {client} declares them' if client else 'the agreed units and categories'}. "
         "Unlike `predict`, it detects nothing and reports no unfit values. Its inputs:",
@@ -180,7 +157,7 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
 def _export_xgboost(run: str, federation: str | None, out: str | None) -> Path:
     """Return the file that was written."""
     model = _find_fitted_model(run, federation, out, ".json")
-    path = _write_model(model, model.to_xgboost(), Path(out) if out else run_path(run) / "xgboost", ".json")
+    path = write_model(model, model.to_xgboost(), Path(out) if out else run_path(run) / "xgboost", ".json")
     lines = [
         f"The inputs are {', '.join(map(repr, model.table.features))}, in the agreed units.",
         "A category is the index of its level in the attribute `levels`, and a date its ordinal day.",
@@ -199,28 +176,5 @@ def _find_fitted_model(run: str, federation: str | None, out: str | None, suffix
     return model
 
 
-def _write_model(model: TableModel, content: bytes, out: Path, suffix: str) -> Path:
-    """Write a model to the file `out`, or into that folder, and return its path."""
-    path = out if out.suffix == suffix else out / f"model{suffix}"
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with replacing(path, is_private=model.privacy == NOT_COVERED) as draft:
-        draft.write_bytes(content)
-    return path
-
-
 def _folder(run: str, form: str) -> str | None:
     return None if form == "mlflow" else str(run_path(run) / form)
-
-
-def _export(found: Recorded, model: bytes, form: str, out: str | None) -> str:
-    """Return where the export is."""
-    if form == "mlflow":
-        with TemporaryDirectory() as files:
-            (Path(files) / "model.safetensors").write_bytes(model)
-            export.write_data(found.result.data, Path(files))
-            return export.to_mlflow(found, Path(files), out)
-    folder = Path(str(out))
-    folder.mkdir(parents=True, exist_ok=True)
-    export.FORMATS[form](found, folder)
-    (folder / "model.safetensors").write_bytes(model)
-    return str(folder)

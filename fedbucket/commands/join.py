@@ -3,6 +3,7 @@
 import os
 import shlex
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,23 +12,21 @@ import click
 from fedbucket.client.private_state import open_state
 from fedbucket.cloud.terraform_root import FOLDER, Record, Root
 from fedbucket.commands import cloud_member
+from fedbucket.commands.brief import echo_lines
 from fedbucket.commands.cloud_options import JOB, PLACEMENT, TERRAFORM, CloudOptions, with_cloud_options
 from fedbucket.commands.table_options import PERSON, SAME_PERSONS, confirm_same_persons
 from fedbucket.commands.terminal import FILE, TASK, is_interactive, plain_errors
 from fedbucket.consortium import joining, table_drafts
 from fedbucket.consortium.budget_text import describe_typical_studies
+from fedbucket.consortium.join_request import JoinRequest, count_for_card, draft_member, list_table_changes, require_fit
 from fedbucket.consortium.joining import Draft
 from fedbucket.consortium.ledger_index import LedgerIndex
-from fedbucket.consortium.member_access import open_member
 from fedbucket.consortium.questions import ASK_FOR_MIN_ROWS, ASK_TO_REQUIRE_PRIVACY
-from fedbucket.consortium.table_overview import list_stopped_studies
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.invitations import Card, Invitation, read_invitation
-from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.visible import visible
 from fedbucket.files import replacing
-from fedbucket.scaffold.trial import declared_examples
 from fedbucket.tables.file_section import place_headings
 
 _PATH = click.Path(dir_okay=False, path_type=Path)
@@ -67,6 +66,12 @@ _USUAL_MIN_ROWS = 5
     metavar="N",
     help="Without differential privacy, refuse a group of fewer persons  [default: ask on a terminal; otherwise none]",
 )
+@click.option(
+    "--max-epsilon-if-masks-fail",
+    type=_POSITIVE,
+    metavar="EPSILON",
+    help="Refuse a study whose ε is larger if secure aggregation fails  [default: no limit]",
+)
 @click.option("--encoder", metavar="PATH|URL", help="Your copy of a pretrained encoder, in place of the Hub.")
 @click.option("--out", type=_PATH, help="The card  [default: ID.card.json beside the settings]")
 @with_cloud_options(
@@ -100,6 +105,7 @@ def command(
     person: str | None = None,
     same_persons: bool = False,
     encoder: str | None = None,
+    max_epsilon_if_masks_fail: float | None = None,
 ) -> None:
     """Join a consortium and write your card.
 
@@ -116,19 +122,20 @@ def command(
         stores = {"state": state, "approvals": approvals, "masking_keys": masking_keys}
         root = Root(client.parent / FOLDER)
 
-        def draft_from(path: Path) -> Draft:
-            draft = joining.draft_client(path, client_id, None if path.exists() else data)
-            draft = table_drafts.choose_table(draft, invitation.consortium, None, data, dataset)
-            draft = joining.add_budget(draft.with_table_values({"person": person}), invitation, budget, delta, unit)
-            given = {"min_rows": min_rows, "encoder": encoder}
-            return draft.with_values({name: value for name, value in given.items() if value})
+        request = JoinRequest(client_id, data, person, dataset, budget, delta, unit, min_rows, encoder)
+        draft_from = partial(
+            draft_member, invitation=invitation, request=request, index=LedgerIndex.of_user(os.environ)
+        )
+        add_membership = partial(
+            _add_membership, invitation=invitation, require_dp=require_dp, fallback=max_epsilon_if_masks_fail
+        )
 
         if (record := deployment.choose_record(root, "client", invitation.consortium)) is None:
             draft = draft_from(client)
             joining.add_membership(joining.add_stores(draft, stores), invitation)  # fail before the data are read
             confirm_same_persons(draft, same_persons)
             draft, examples = check_data(draft, invitation, examples)
-            draft = _add_membership(joining.add_stores(draft, stores), invitation, require_dp)
+            draft = add_membership(joining.add_stores(draft, stores))
             card, out = _finish(draft, invitation, examples, new_ledger, out)
             click.echo(visible("\n".join(_next_steps(draft, invitation, card, out))))
             return
@@ -138,7 +145,7 @@ def command(
         if client.exists():
             draft_from(client)  # refuses another id or budget
         if not deployment.finish:
-            draft = _add_membership(draft_from(root.folder / "client.toml"), invitation, require_dp, relayed=True)
+            draft = add_membership(draft_from(root.folder / "client.toml"), relayed=True)
             confirm_same_persons(draft, same_persons)
             record = _prepare_root(root, record, draft, invitation, examples, deployment)
         if deployment.apply_root(root, shlex.join(["fedbucket", "join", str(invite), "--client", str(client)])):
@@ -150,13 +157,16 @@ def command(
             click.echo(visible("\n".join(steps)))
 
 
-def _add_membership(draft: Draft, invitation: Invitation, require_dp: bool | None, relayed: bool = False) -> Draft:
+def _add_membership(
+    draft: Draft, invitation: Invitation, require_dp: bool | None, fallback: float | None, relayed: bool = False
+) -> Draft:
     if require_dp is None and is_interactive() and joining.offers_to_require_privacy(draft, invitation.consortium):
         require_dp = click.confirm(ASK_TO_REQUIRE_PRIVACY, default=invitation.guarantee is not None)
     is_new = draft.settings.membership_of(invitation.consortium) is None
     joined = joining.add_membership(draft, invitation, relayed=relayed)
     joined = table_drafts.assign_table(joined, invitation.consortium, None)
     joined = joining.require_privacy(joined, invitation.consortium, require_dp)
+    joined = joining.limit_fallback(joined, invitation.consortium, fallback)
     if is_new and is_interactive() and joining.offers_min_rows(joined, invitation.consortium):
         min_rows = click.prompt(ASK_FOR_MIN_ROWS, default=_USUAL_MIN_ROWS, type=click.IntRange(0))
         return joined.with_values({"min_rows": min_rows} if min_rows else {})
@@ -184,22 +194,10 @@ def _finish(
 ) -> tuple[Card, Path]:
     """Create private state and the signing key, and write the settings and the card."""
     private = create_private_state(draft, new_ledger)
-    _warn_of_other_table(draft, invitation.consortium)
+    echo_lines(notice.line for notice in list_table_changes(draft, invitation.consortium))
     draft.write()
     card = joining.sign_card(draft.settings, private, invitation, examples, os.urandom, cloud)
     return card, write_card(card, out or draft.path.with_name(f"{card.member.id}.card.json"))
-
-
-def _warn_of_other_table(draft: Draft, consortium: str) -> None:
-    """Print which table the consortium gets if it is new, and which approved studies that stops."""
-    before = read_client(draft.path) if draft.path.exists() else None
-    if before is None or before.state is None:
-        return
-    if draft.table not in before.list_tables():
-        click.echo(visible(f"{consortium} gets the new table {draft.table!r}: {draft.own.data}. The others stay."))
-    if before.consortium and before.list_tables() != draft.settings.list_tables():
-        for warning in list_stopped_studies(open_member(draft.path), draft.settings):
-            click.echo(visible(f"warning: {warning}"))
 
 
 def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tuple[Draft, int]:
@@ -214,19 +212,8 @@ def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tu
         click.echo(visible(f"note: {place_headings(note, draft.table)}"))
     for warning in fitness.warnings or ():
         click.echo(visible(f"warning: {place_headings(warning, draft.table)}"))
-    if problems := fitness.problems or [f"{name!r} is missing" for name in fitness.checked.missing_columns]:
-        if not draft.path.exists() or draft.table not in read_client(draft.path).list_tables():
-            draft.write()  # so that the declarations have a place
-        remedy = (
-            f"the data do not fit the invitation's schema. Fix them or {draft.path}, and rerun. No card was written"
-        )
-        raise SettingsError(settings.data, [place_headings(each, draft.table) for each in (*problems, remedy)])
-    unit = "person" if table.person and invitation.guarantee and invitation.guarantee.unit == "person" else "example"
-    checked = fitness.checked
-    if invitation.guarantee is not None:
-        estimate = joining.estimate_examples(checked, table, per_person=unit == "person")
-        checked = checked.model_copy(update={"trained": estimate, "trained_persons": estimate})
-    counted = declared_examples(settings.data, checked, table, unit)
+    require_fit(draft, fitness)
+    counted = count_for_card(settings.data, fitness.checked, table, invitation.guarantee)
     click.echo(visible(f"{settings.data} fits the draft schema: {fitness.checked.rows} rows"))
     return draft, examples or counted
 

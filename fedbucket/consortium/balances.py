@@ -11,6 +11,7 @@ from typing import Any
 from fedbucket.client.ledger.chain import Charge
 from fedbucket.client.ledger.holdout_rules import TrueBound, find_true_bound
 from fedbucket.client.ledger.ledger import Ledger, charge_for, events_of, refuse_other_unit
+from fedbucket.client.ledger.open_metrics import describe_open_metrics, list_open_metrics
 from fedbucket.client.ledger.shares import share_of_events
 from fedbucket.client.ledger.without_dp import describe_without_dp, list_without_dp
 from fedbucket.client.privacy.accounting import GaussianRelease, PrivacyEvent, epsilon, epsilon_without_masks
@@ -74,6 +75,7 @@ class Balance:
         tables: the member's own names of the tables that it covers.
         spent_share, committed_share: `spent` and `committed` as shares of the budget; None with steps of DP-SGD.
         costs: of each study, in the order of their first charges. Their shares add up to `committed_share`.
+        open_metrics: the private federations and studies that also shared metrics without noise.
     """
 
     dataset: str
@@ -90,6 +92,7 @@ class Balance:
     spent_share: float | None = None
     committed_share: float | None = None
     costs: tuple[StudyCost, ...] = ()
+    open_metrics: tuple[str, ...] = ()
 
     @property
     def in_json(self) -> dict[str, Any]:
@@ -110,6 +113,7 @@ class Balance:
             "costs": [asdict(cost) for cost in self.costs],
             "reserved_rounds": self.reserved_rounds,
             "studies_without_dp": list(self.without_dp),
+            "studies_with_open_metrics": list(self.open_metrics),
             "epsilon_true_bound": self.true_bound.epsilon if self.true_bound else None,
             "studies_with_outdated_holdout": list(self.true_bound.studies) if self.true_bound else [],
             "caveats": self.caveats,
@@ -125,7 +129,8 @@ class Balance:
     @property
     def caveats(self) -> list[str]:
         """What the total leaves out. Whoever shows the total shows these too."""
-        return [str(each) for each in (self.true_bound, describe_without_dp(self.without_dp)) if each]
+        caveats = (self.true_bound, describe_without_dp(self.without_dp), describe_open_metrics(self.open_metrics))
+        return [str(caveat) for caveat in caveats if caveat]
 
     def __str__(self) -> str:
         return "; ".join([self.describe_total(), *self.caveats])
@@ -174,6 +179,7 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
         find_true_bound(state, chain, budget.delta),
         spent_share=None if committed_share is None else share_of_events(events, budget),
         committed_share=committed_share,
+        open_metrics=tuple(list_open_metrics(state, chain)),
         costs=tuple(_list_costs([*charges, *reserved], budget, has_shares=committed_share is not None)),
     )
 

@@ -194,6 +194,16 @@ def require_privacy(draft: Draft, consortium: str, is_required: bool | None) -> 
     return replace(draft, text=tomlkit.dumps(document))
 
 
+def limit_fallback(draft: Draft, consortium: str, epsilon: float | None) -> Draft:
+    """Return the draft whose membership has this `max_epsilon_if_masks_fail`; None changes nothing."""
+    if epsilon is None:
+        return draft
+    document: Any = tomlkit.parse(draft.text)
+    membership = next(section for section in document["consortium"] if section["name"] == consortium)
+    membership["max_epsilon_if_masks_fail"] = epsilon
+    return replace(draft, text=tomlkit.dumps(document))
+
+
 def offers_to_require_privacy(draft: Draft, consortium: str) -> bool:
     """Return whether to ask `ASK_TO_REQUIRE_PRIVACY`: on first joining, and with a budget that could pay."""
     return draft.own.budget is not None and draft.settings.membership_of(consortium) is None

@@ -25,7 +25,7 @@ from fedbucket.operations.table_check import check_table, describe_counts
 from fedbucket.tables.file_section import place_headings
 from fedbucket.tables.fitness import assess
 from fedbucket.tables.repeats import find_repeats
-from fedbucket.tables.sources import declaration_of, locate_columns, read_names, with_holdout_key
+from fedbucket.tables.sources import declaration_of, locate_columns, read_names
 from fedbucket.tables.verdict import judge_table
 from fedbucket.wording import full_stop, sentence
 
@@ -125,10 +125,11 @@ def _check_data(
         return LocalChecks(None, "unchecked")
     try:
         key = preview_holdout_key(settings, client)
-        source = with_holdout_key(client_source(folder, client, cache), key)
+        source = client_source(folder, client, cache)
         has_code = task_path is not None or settings.uses_sums
         site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task_path) if has_code else None
-        fitness = judge_table(source, settings.table) if settings.guarantee else assess(source, settings.table)
+        judge = judge_table if settings.guarantee else assess
+        fitness = judge(source, settings.table, holdout_key=key)
         found = check_table(fitness, client, settings, site)
         _require_declared_person(client, settings.table, source)
     except (StoreError, OSError) as error:

@@ -1,5 +1,6 @@
-"""The steps of `fedbucket offer` that concern the table itself: its layout, its size and its budget."""
+"""The steps of `fedbucket offer` below the command: the table's layout, size, budget and ledger."""
 
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -7,9 +8,14 @@ from tempfile import TemporaryDirectory
 from fedbucket.client.data import client_source
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.studies.member import Member
+from fedbucket.client.studies.offers import list_own_offers, record_offer
 from fedbucket.client.table_choice import list_same_persons
+from fedbucket.consortium import joining, table_drafts
 from fedbucket.consortium.joining import Draft
-from fedbucket.exchange.errors import SettingsError
+from fedbucket.consortium.ledger_index import LedgerIndex, data_marks
+from fedbucket.consortium.used_tables import refuse_forgetting
+from fedbucket.exchange.errors import FedbucketError, LedgerError, NotFound, SettingsError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.offers import round_up_size
 from fedbucket.exchange.settings import ClientSettings
 from fedbucket.exchange.stores.urls import in_bucket
@@ -19,6 +25,7 @@ from fedbucket.tables.normalising import name_key
 from fedbucket.tables.parsing import parse_identifiers
 from fedbucket.tables.reading import describe_missing
 from fedbucket.tables.sources import Source, declaration_of, locate_columns, read_names, read_raw
+from fedbucket.wording import sentence
 
 
 @dataclass(frozen=True)
@@ -34,6 +41,78 @@ class Size:
 
     def __str__(self) -> str:
         return f"{self.examples:,} rows" + ("" if self.persons is None else f" of {self.persons:,} persons")
+
+
+@dataclass(frozen=True)
+class TableOffer:
+    """What a member asks for. None keeps what its client.toml has.
+
+    Attributes:
+        label: the name by which studies ask for the table.
+        dataset, budget: the name of its ledger, and the ε of a new one.
+        is_disjoint: whether a person has confirmed that none of its persons is in another table.
+    """
+
+    consortium: str
+    label: str
+    data: str | None = None
+    person: str | None = None
+    dataset: str | None = None
+    budget: float | None = None
+    is_disjoint: bool = False
+
+
+def draft_offer(member: Member, draft: Draft, offer: TableOffer, index: LedgerIndex) -> Draft:
+    """Return the draft in which the table answers to its label; raises LedgerError or SettingsError."""
+    dataset = offer.dataset or (offer.label if offer.is_disjoint else None)
+    draft = table_drafts.choose_table(draft, offer.consortium, offer.label, offer.data, dataset)
+    refuse_forgetting(member, draft, index)
+    draft = add_table_budget(draft.with_table_values({"person": offer.person}), offer.budget)
+    draft = table_drafts.assign_table(draft, offer.consortium, offer.label)
+    _check_ledger(member, draft, offer.is_disjoint)
+    return draft
+
+
+def list_offer_notices(member: Member, draft: Draft, index: LedgerIndex) -> Iterator[Notice]:
+    """Yield what a person should know about the table's ledger before confirming."""
+    own = draft.own
+    for other in index.find(data_marks(draft.folder, own.data)):
+        if (other.state, other.dataset) != (member.client.settings.state, own.dataset):
+            yield Notice("other-ledger", f"These data also have the ledger {other.dataset!r} of {other.client}.")
+    undeclared = describe_undeclared_person(member, own) if joining.has_ledger(member.state, own.dataset) else None
+    if undeclared:
+        yield Notice("other-ledger", sentence(undeclared))
+
+
+def store_offer(
+    member: Member,
+    draft: Draft,
+    offer: TableOffer,
+    size: Size,
+    index: LedgerIndex,
+    random_bytes: Callable[[int], bytes],
+) -> None:
+    """Open the table's ledger if it is new, and store the settings and the offer."""
+    if draft.own.budget is not None:
+        stored = draft.with_values({"state": member.client.settings.state})  # a Terraform root's settings have none
+        joining.open_ledger(stored, member.state, index, random_bytes, offer.is_disjoint)
+    draft.write()
+    record_offer(member, offer.consortium, offer.label, size.examples, size.persons)
+
+
+def require_offered(member: Member, consortium: str, label: str) -> None:
+    """Raise NotFound unless the member offers a table under this label."""
+    offered = {offer.table for offer in list_own_offers(member, consortium) if offer.examples is not None}
+    if label not in offered | member.membership(consortium).tables.keys():
+        raise NotFound(f"{member.id} does not offer a table {label!r} to {consortium}")
+
+
+def retract_offer(member: Member, draft: Draft, consortium: str, label: str) -> Draft:
+    """Store that no table answers to a label, and return the draft that was written."""
+    draft = table_drafts.unassign_table(draft, consortium, label)
+    draft.write()
+    record_offer(member, consortium, label, None, None)
+    return draft
 
 
 def choose_consortium(client: ClientSettings, wanted: str | None, source: str) -> str:
@@ -108,3 +187,32 @@ def _count_persons(source: Source, person: str) -> int:
     for block in read_raw(source, [person]):
         persons.update(parse_identifiers(block.columns[person]).keys)
     return len(persons - {""})
+
+
+def _check_ledger(member: Member, draft: Draft, is_disjoint: bool) -> None:
+    """Raise LedgerError unless a table gets a ledger of its own exactly if its persons are declared disjoint."""
+    own = draft.own
+    sharing = [name for name, table in draft.settings.list_tables().items() if table.dataset == own.dataset]
+    if is_disjoint and sharing != [draft.table]:
+        raise LedgerError(f"another table has the ledger {own.dataset!r}: name the new one with --dataset")
+    known = {table.dataset for table in member.client.settings.list_tables().values()}
+    if not is_disjoint and own.dataset not in known and not joining.has_ledger(member.state, own.dataset):
+        raise LedgerError(
+            f"there is no ledger {own.dataset!r}. Add --new-ledger only if none of this table's persons is, or will "
+            "be, in your other tables. Nothing was changed"
+        )
+
+
+def choose_size(draft: Draft, examples: int | None, persons: int | None) -> tuple[Draft, Size, str]:
+    """Return the draft with the detected layout, the size to declare, and what was found in the table."""
+    try:
+        draft, exact = measure_table(draft)
+    except SettingsError:
+        raise
+    except (FedbucketError, OSError) as error:
+        if examples is None:
+            remedy = "For data that cannot be read from here, or that only a task reads, give --examples"
+            raise FedbucketError(f"{draft.own.data} could not be counted: {error}. {remedy}") from error
+        return draft, Size(examples, persons), f"not read ({error})"
+    rounded = exact.round_up()
+    return draft, Size(examples or rounded.examples, persons or rounded.persons), str(exact)

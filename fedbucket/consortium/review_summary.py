@@ -185,6 +185,8 @@ def _describe_cost(review: Review, payment: Payment, guarantee: str) -> Line:
 def _list_caveats(balance: Balance) -> Iterator[str]:
     if balance.without_dp:
         yield f"No overall guarantee: {some(balance.without_dp)} had no differential privacy."
+    if balance.open_metrics:
+        yield f"The total leaves out the metrics that {some(balance.open_metrics)} shared without noise."
     if balance.true_bound is not None:
         yield f"Outdated hold-out rules make the true total so far ε = {format_spent(balance.true_bound.epsilon)}."
 

@@ -34,6 +34,7 @@ WarningCode = Literal[
     "table-missing",
     "table-changed",
     "no-budget",
+    "other-ledger",
     "partial-budget",
     "refusal",
     "draft",
@@ -77,8 +78,8 @@ WarningCode = Literal[
     "recorded",
 ]
 
-NoteCode = Literal["not-adjusted-for-site", "counting", "task-remark"]
-"""How to read an answer, or what a trial has found. A sound study can have these."""
+NoteCode = Literal["not-adjusted-for-site", "counting", "new-table", "task-remark"]
+"""How to read an answer, or what a command has found. A sound study can have these."""
 
 Code = DangerCode | WarningCode | NoteCode
 

@@ -14,6 +14,7 @@ from fedbucket.client import consent
 from fedbucket.client.device import unshown
 from fedbucket.client.ledger.holdout_rules import find_true_bound
 from fedbucket.client.ledger.ledger import Ledger, events_of
+from fedbucket.client.ledger.open_metrics import describe_open_metrics, list_open_metrics
 from fedbucket.client.ledger.without_dp import describe_without_dp, list_without_dp
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.noise_level import describe_noise
@@ -187,7 +188,11 @@ def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]
             chain = Ledger(state, own.dataset).chain()
             events = events_of(chain.charges.values())
             true_bound = find_true_bound(state, chain, own.budget.delta)
-            caveats = (true_bound, describe_without_dp(list_without_dp(state, own.dataset)))
+            caveats = (
+                true_bound,
+                describe_without_dp(list_without_dp(state, own.dataset)),
+                describe_open_metrics(list_open_metrics(state, chain)),
+            )
             ledgers[client] = {
                 "epsilon_spent": epsilon(events, own.budget.delta),
                 "epsilon_spent_if_masks_fail": epsilon_without_masks(events, own.budget.delta),

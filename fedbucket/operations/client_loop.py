@@ -12,6 +12,7 @@ from fedbucket.client.attempts import has_failed, is_attempt_running
 from fedbucket.client.consent import agreed
 from fedbucket.client.ledger.holdout_rules import find_true_bound
 from fedbucket.client.ledger.ledger import Ledger, events_of
+from fedbucket.client.ledger.open_metrics import describe_open_metrics, list_open_metrics
 from fedbucket.client.ledger.without_dp import describe_without_dp, list_without_dp
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.round_status import is_beyond_approval
@@ -356,7 +357,11 @@ def describe_spending(client: Client, settings: FederationSettings) -> str:
     events = events_of(chain.charges.values())
     spent, spent_if_unmasked = epsilon(events, budget.delta), epsilon_without_masks(events, budget.delta)
     terms = f"({budget.in_words}){if_masks_fail(spent_if_unmasked, budget.in_words)}"
-    caveats = [find_true_bound(state, chain, budget.delta), describe_without_dp(list_without_dp(state, dataset))]
+    caveats = [
+        find_true_bound(state, chain, budget.delta),
+        describe_without_dp(list_without_dp(state, dataset)),
+        describe_open_metrics(list_open_metrics(state, chain)),
+    ]
     total = f"; ε = {spent:.4g} of {budget.epsilon:g} is spent on {dataset!r} {terms}"
     return "; ".join([total, *(str(caveat) for caveat in caveats if caveat)])
 

@@ -155,7 +155,7 @@ def _describe_minimum(findings: TableFindings) -> Iterator[str]:
         covered += f" of {count(findings.summed_persons, 'person')}"
     if findings.cells[1:]:
         covered += f" (the smallest cell: {findings.cells[1]})"
-    if findings.small_cells:
+    if findings.small_cells or any(notice.code == "small-crossed-cell" for notice in findings.notices):
         yield covered
     elif min_rows is None:
         yield f"{covered}; min_rows in client.toml sets a minimum"

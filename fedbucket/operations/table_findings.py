@@ -107,7 +107,13 @@ class TableFindings:
             for text in self.fitness.warnings or ()
         ]
         is_empty = self.usable_rows == 0 or (self.fits and not self.checked.trained)
-        return [*doubts, *self.input_notices, *([NO_USABLE_ROWS] if is_empty else []), *_warn_of_growth(self)]
+        return [
+            *doubts,
+            *self.input_notices,
+            *([NO_USABLE_ROWS] if is_empty else []),
+            *_warn_of_growth(self),
+            *_warn_of_crossed_cells(self),
+        ]
 
     def to_json(self) -> dict[str, Any]:
         """Return what `check --json` prints."""
@@ -170,4 +176,15 @@ def _warn_of_growth(findings: TableFindings) -> Iterator[Notice]:
             "The table has outgrown its declared size, so the study may be paid for and give no result.",
             f"It has {size:,} {'persons' if settings.protects_persons else 'rows'}, and {declared:,} are declared.",
             f"Run `fedbucket {command}` again, and ask for a new study.",
+        )
+
+
+def _warn_of_crossed_cells(findings: TableFindings) -> Iterator[Notice]:
+    small = [str(cell) for cell in findings.cells if not cell.is_binding and cell.size < (findings.min_rows or 0)]
+    if small and not findings.small_cells:
+        yield Notice(
+            "small-crossed-cell",
+            "Some counts within groups are below min_rows, and would be sent.",
+            f"{sentence(some(small))}.",
+            "Ask for differential privacy or merged levels if these could identify someone.",
         )

@@ -38,7 +38,7 @@ from fedbucket.tables.image_folders import has_images
 from fedbucket.tables.inclusion import with_criteria
 from fedbucket.tables.proposal import Proposal
 from fedbucket.tables.sites import Sites
-from fedbucket.tables.sources import Source, with_holdout_key
+from fedbucket.tables.sources import Source
 from fedbucket.wording import count
 
 _QUORUM = 2
@@ -184,7 +184,7 @@ def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> Proposal:
 
 def _check_site(client: str, source: Source, table: Table) -> Checked:
     """Return the counts of a site's file, split as `fedbucket run` will split it."""
-    return check(with_holdout_key(source, public_holdout_key(client)), table)
+    return check(source, table, holdout_key=public_holdout_key(client))
 
 
 def _describe_copies(checked: Mapping[str, Checked], table: Table) -> dict[str, str]:

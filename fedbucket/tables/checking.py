@@ -96,11 +96,14 @@ class Checked(Document):
         return sum(self.contents.values()) - len(self.contents)
 
 
-def check(path: str | Path, table: Table, observe: Callable[[RawBlock], None] | None = None) -> Checked:
+def check(
+    path: str | Path, table: Table, observe: Callable[[RawBlock], None] | None = None, *, holdout_key: bytes = b""
+) -> Checked:
     """Compare a file with the schema; raises TaskError if it is not a table.
 
     Args:
         observe: as in `read_blocks`.
+        holdout_key: as in `Splitter`.
     """
     missing, unknown, unused = _match_header(path, table)
     if missing:
@@ -113,7 +116,7 @@ def check(path: str | Path, table: Table, observe: Callable[[RawBlock], None] | 
     strays = {name: Counter[str]() for name in table.columns}
     categories = {name: column for name, column in table.columns.items() if isinstance(column, Category)}
     level_rows = {name: np.zeros(len(column.levels) + 1, np.int64) for name, column in categories.items()}
-    splitter, skipped = Splitter(table, path), list[Skipped]()
+    splitter, skipped = Splitter(table, path, holdout_key), list[Skipped]()
     for block in read_blocks(path, table, [*table.columns, *table.embedded, *identifier_columns], skipped, observe):
         splitter.add(block)
         totals.update(_count_rows(table, block))

@@ -1,6 +1,6 @@
 """A table file as one array per agreed column."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -9,10 +9,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.exchange.settings import Category, Date, Numeric, Table
-from fedbucket.tables.encoding import Floats, Splitter, parse_column
+from fedbucket.tables.encoding import Floats, Splitter, parse_column, select_rows
+from fedbucket.tables.holdout import text_code
 from fedbucket.tables.left_out import LeftOut, LeftOutCounter
-from fedbucket.tables.parsing import read_blocks
-from fedbucket.tables.raw import Skipped
+from fedbucket.tables.parsing import ParsedCells, parse_identifiers, read_blocks
+from fedbucket.tables.raw import RawColumn, Skipped
 from fedbucket.tables.reading import Block
 
 Parsed = Mapping[str, NDArray[Any]]
@@ -30,11 +31,14 @@ class Columns:
         values: the parsed cells.
         weights: shape (n,). The weights of the rows of one protected unit add up to at most 1.
         persons: shape (n,), the index of each row's person; None unless the model needs it.
+        own_persons: shape (n,), a code of each row's person by the site's own declaration, and 0 for a row that names
+            nobody. Only `min_rows` reads it, so it changes no sum.
     """
 
     values: Parsed
     weights: Floats
     persons: NDArray[np.int64] | None = None
+    own_persons: NDArray[np.int64] | None = None
 
     def __len__(self) -> int:
         return len(self.weights)
@@ -42,7 +46,10 @@ class Columns:
     def take(self, rows: slice | NDArray[Any]) -> "Columns":
         """Return the rows that a slice, mask or index array selects."""
         persons = None if self.persons is None else self.persons[rows]
-        return Columns({name: column[rows] for name, column in self.values.items()}, self.weights[rows], persons)
+        own_persons = None if self.own_persons is None else self.own_persons[rows]
+        return Columns(
+            {name: column[rows] for name, column in self.values.items()}, self.weights[rows], persons, own_persons
+        )
 
     def chunks(self, size: int = _CHUNK_ROWS) -> Iterator["Columns"]:
         """Yield the rows in consecutive parts of at most `size`."""
@@ -68,28 +75,53 @@ def parse_block(columns: Mapping[str, Numeric | Category | Date], block: Block) 
     return {name: parse_column(column, block[name]) for name, column in columns.items()}
 
 
-def read_split(path: str | Path, table: Table, per_person: bool = False, *, with_persons: bool = False) -> Split:
+def read_split(
+    path: str | Path,
+    table: Table,
+    per_person: bool = False,
+    *,
+    with_persons: bool = False,
+    holdout_key: bytes = b"",
+    own_person: str | None = None,
+) -> Split:
     """Return the training and held-out rows of a file. Rows without a target are left out.
 
     Args:
-        path: a file or a folder of shards. A `Source` carries the site's declaration and hold-out key.
+        path: a file or a folder of shards. A `Source` carries the site's declaration.
         per_person: give each of a person's k rows the weight 1/k, so that a person contributes as much as one row.
         with_persons: keep the person of each row, if the table names one, also for a model that does not need it.
+        holdout_key: as in `Splitter`.
+        own_person: the site's own person column, for `Columns.own_persons`.
 
     Raises:
         TaskError: the file is not a table, or lacks an agreed column.
     """
-    splitter, counter, skipped = Splitter(table, path), LeftOutCounter(table, per_person), list[Skipped]()
-    for block in read_blocks(path, table, table.read_columns, skipped):
+    splitter, counter, skipped = Splitter(table, path, holdout_key), LeftOutCounter(table, per_person), list[Skipped]()
+    wanted = list(dict.fromkeys([*table.read_columns, *filter(None, [own_person])]))
+    codes = [np.empty(0, np.int64)]
+    for block in read_blocks(path, table, wanted, skipped):
+        if own_person is not None:
+            codes.append(_code_persons(block[own_person])[select_rows(table, block)])
         splitter.add(block)
         counter.add(block)
     is_held_out = splitter.held_out()
     weights = person_weights(splitter.persons()) if per_person else np.ones(len(is_held_out))
     keeps_persons = table.needs_persons or (with_persons and table.person is not None)
-    rows = Columns(splitter.parsed(), weights, splitter.persons() if keeps_persons else None)
+    rows = Columns(
+        splitter.parsed(),
+        weights,
+        splitter.persons() if keeps_persons else None,
+        np.concatenate(codes) if own_person else None,
+    )
     return Split(
         rows.take(~is_held_out), rows.take(is_held_out), counter.count(len(skipped)), counter.rows, len(skipped)
     )
+
+
+def _code_persons(cells: Sequence[str]) -> NDArray[np.int64]:
+    identifiers = parse_identifiers(cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells))
+    codes = np.array([text_code(key) if key else 0 for key in identifiers.keys], np.int64)[identifiers.key_indices]
+    return np.where(cells.missing, 0, codes) if isinstance(cells, ParsedCells) else codes
 
 
 def person_weights(persons: NDArray[np.int64]) -> Floats:
@@ -100,4 +132,6 @@ def person_weights(persons: NDArray[np.int64]) -> Floats:
 def join_columns(parts: list[Columns]) -> Columns:
     """Return the rows of all `parts`, of which there is at least one."""
     joined = {name: np.concatenate([part.values[name] for part in parts]) for name in parts[0].values}
-    return Columns(joined, np.concatenate([part.weights for part in parts]))
+    own = [part.own_persons for part in parts if part.own_persons is not None]
+    own_persons = np.concatenate(own) if len(own) == len(parts) else None
+    return Columns(joined, np.concatenate([part.weights for part in parts]), own_persons=own_persons)

@@ -37,7 +37,7 @@ from fedbucket.tables.limits import MAX_CONTENT, MAX_VALUES
 from fedbucket.tables.parsing import ParsedCells, read_blocks
 from fedbucket.tables.raw import RawColumn
 from fedbucket.tables.reading import Block
-from fedbucket.tables.sources import Source, declaration_of, fingerprint, holdout_key_of
+from fedbucket.tables.sources import Source, declaration_of, fingerprint
 
 _CACHED_FILES = 4  # encoded files that a process caches; a client needs only one
 # Lines that are empty or hold a number as `repr` writes it: at most 15 digits, no spare zero, and not below 0.0001.
@@ -109,11 +109,12 @@ class Splitter:
     """Parses a file's blocks and splits the usable rows into training and held-out rows, by the table's version.
 
     Args:
-        source: the file. The secret rule takes its key from it, and finds images beside it.
+        source: the file, beside which its images are.
+        holdout_key: of the secret rule. Only a caller that does not tell the two sets apart leaves it out.
     """
 
-    def __init__(self, table: Table, source: str | Path = "") -> None:
-        self._table, self._source = table, source
+    def __init__(self, table: Table, source: str | Path = "", holdout_key: bytes = b"") -> None:
+        self._table, self._source, self._holdout_key = table, source, holdout_key
         self._parsed = {name: [parse_column(table.columns[name], ())] for name in sorted(table.columns)}
         self._codes = {name: [np.empty(0)] for name in self._parsed if isinstance(table.columns[name], Category)}
         self._parsed |= {name: [np.empty(0, object)] for name in table.embedded}
@@ -161,7 +162,7 @@ class Splitter:
         if self._table.version == 1:
             return np.concatenate(self._held_out)
         if self._table.holdout == "secret":
-            return self._hold_out_by_key(holdout_key_of(self._source))
+            return self._hold_out_by_key(self._holdout_key)
         if self._table.person is not None:
             return held_out_persons(list(self._person_indices))[self.persons()]
         parsed = self.parsed()

@@ -41,7 +41,7 @@ class Fitness:
     warnings: list[str] | None = None
 
 
-def assess(source: str | Path, table: Table, is_private: bool = False) -> Fitness:
+def assess(source: str | Path, table: Table, is_private: bool = False, *, holdout_key: bytes = b"") -> Fitness:
     """Return how a table fits the schema; raises TaskError if it is malformed under every declaration.
 
     Args:
@@ -52,7 +52,7 @@ def assess(source: str | Path, table: Table, is_private: bool = False) -> Fitnes
     if table.version == 1:
         unused = ["[file] in client.toml has no effect: it needs `version = 2` in [table]"]
         return Fitness(check(source, table), notes=unused if given.model_fields_set else [])
-    detection, checked = detect_and_check(Source.of(source, given), table)
+    detection, checked = detect_and_check(Source.of(source, given), table, holdout_key=holdout_key)
     problems = list_format_problems(detection, checked)
     notes = [f"{name!r} {note} in {column_heading(name)}" for name, note in detection.notes.items()]
     losses = dict(list_losses(checked, table))
@@ -89,18 +89,20 @@ def list_format_problems(detection: Detection, checked: Checked) -> list[str]:
     return problems
 
 
-def detect_and_check(source: Source, table: Table, least_cells: int = 1) -> tuple[Detection, Checked]:
+def detect_and_check(
+    source: Source, table: Table, least_cells: int = 1, *, holdout_key: bytes = b""
+) -> tuple[Detection, Checked]:
     """Return the detected format and the counts under it. A file that is written as declared is read only once."""
     survey, checked = Survey({name: Counter() for name in table.columns}), None
     try:
-        checked = check(source, table, survey.add_block)
+        checked = check(source, table, survey.add_block, holdout_key=holdout_key)
     except LimitExceeded:
         raise
     except TaskError:
         pass  # another declaration may read it; otherwise the error recurs below
     detection = detect(source, table, survey if checked and not checked.missing_columns else None, least_cells)
     if checked is None or detection.is_needed:
-        checked = check(detection.source if detection.is_needed else source, table)
+        checked = check(detection.source if detection.is_needed else source, table, holdout_key=holdout_key)
     return detection, checked
 
 

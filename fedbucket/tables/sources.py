@@ -39,7 +39,6 @@ class Source(str):
     """A local path, as a task's `data()` receives it, that carries the site's declaration."""
 
     declared = FileFormat()
-    holdout_key = b""  # of the secret hold-out rule, for the models that are fitted from sums
     images: RemoteImages | None = None  # where the images are, if the folder has only their names
 
     @classmethod
@@ -47,21 +46,8 @@ class Source(str):
         """Return `path` with a declaration."""
         source = cls(path)
         source.declared = declared or FileFormat()
-        source.holdout_key = holdout_key_of(path)
         source.images = remote_images_of(path)
         return source
-
-
-def with_holdout_key(path: str | Path, key: bytes) -> Source:
-    """Return a path, with its declaration, whose rows are held out by `key`."""
-    source = Source.of(path, declaration_of(path))
-    source.holdout_key = key
-    return source
-
-
-def holdout_key_of(source: str | Path) -> bytes:
-    """Return the hold-out key that a path carries; empty if it has none."""
-    return source.holdout_key if isinstance(source, Source) else b""
 
 
 def remote_images_of(source: str | Path) -> RemoteImages | None:

@@ -11,12 +11,12 @@ from fedbucket.tables.encoding import Splitter
 from fedbucket.tables.parsing import read_blocks
 
 
-def read_training_rows(path: str | Path, table: Table) -> tuple[Columns, NDArray[np.int64]]:
+def read_training_rows(path: str | Path, table: Table, holdout_key: bytes = b"") -> tuple[Columns, NDArray[np.int64]]:
     """Return the training rows in the file's order, each with weight 1, and the index of each row's person.
 
     Without a person column, every row counts as a person of its own.
     """
-    splitter = Splitter(table, path)
+    splitter = Splitter(table, path, holdout_key)
     for block in read_blocks(path, table, table.read_columns):
         splitter.add(block)
     is_training = ~splitter.held_out()

@@ -26,14 +26,14 @@ from fedbucket.wording import count
 _LAYOUT = ("quoting", "multiline", "skip_malformed")  # what `assess` detects from the lines, whatever the schema
 
 
-def judge_table(source: str | Path, table: Table) -> Fitness:
+def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -> Fitness:
     """Return how a table fits the schema of a private study; raises TaskError if it cannot be read at all."""
     if table.version == 1:
         checked = check(source, table)
         return Fitness(checked, list(_list_refused_losses(checked, table, FileFormat()).values()), warnings=[])
     given = declaration_of(source)
     tolerant = skipping_malformed(source) if table.uses_sums else Source.of(source, given)
-    detection, checked = detect_and_check(tolerant, table, FREQUENT)
+    detection, checked = detect_and_check(tolerant, table, FREQUENT, holdout_key=holdout_key)
     losses = _list_refused_losses(checked, table, given)
     problems = list_format_problems(detection, checked)
     problems += [loss for name, loss in losses.items() if name not in detection.ambiguous]

@@ -99,6 +99,8 @@ KEYS += [
         *(keys.Offer(study.partition(".")[0], client, "births", 0) for client in (CLIENT, "hospital-ab")),
         keys.KeptOffer(study.partition(".")[0], "births", 0),
         keys.TableApproval(study, 1),
+        keys.ApprovedDeclarations(study, 1),
+        keys.ReleasedDeclarations(study),
         keys.SeenTable(study, 1),
         keys.ReleasedTable(study),
     )

@@ -72,8 +72,8 @@ def test_the_visits_of_one_patient_do_not_meet_the_minimum(tmp_path):
 def test_the_review_shows_the_smallest_cell_and_refuses_it_below_the_minimum(tmp_path, min_rows, fits):
     site = open_site(tmp_path, 3, min_rows, **STUDIES["baseline groups"])
     findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
-    assert findings["smallest_cell"] == {"name": "ward = 'c'", "size": 3, "unit": "person"}
-    assert "persons with ward = 'c'" in "\n".join(describe_findings(findings, "rows.csv"))
+    assert findings["smallest_cell"] == {"name": "ward = 'c' and y = '1'", "size": 1, "unit": "person"}
+    assert "person with ward = 'c'" in "\n".join(describe_findings(findings, "rows.csv"))
     assert findings["fits"] == fits
 
 
@@ -98,3 +98,37 @@ def test_an_exact_study_with_a_person_column_accepts_a_declared_count_of_persons
     findings = check_table(assess(site.source, site.table), site.access.client, settings, site)
     assert findings["as_declared"] == as_declared
     assert "belong to one person" not in "\n".join(describe_findings(findings, "rows.csv"))
+
+
+def open_without_person(folder, rows, table, person=None):
+    (folder / "rows.csv").write_text("\n".join(["id,age,days,ward,y", *rows]))
+    study = table_settings(table=schema(INPUTS, method=2, **table), privacy={"mechanism": "none"}, rounds=1)
+    client = ClientSettings(id="a", data="rows.csv", min_rows=5, person=person)
+    return kind_of(study).open_site(SiteAccess(client, folder))
+
+
+@pytest.mark.parametrize("table", [{"model": "counts"}, {"model": "additive"}, STUDIES["baseline groups"]])
+def test_the_members_own_person_column_counts_although_the_study_names_none(tmp_path, table):
+    def open_with(identifiers, person="id"):
+        rows = [f"{identifier},0.{n},3,a,{n % 2}" for identifier in identifiers for n in range(20)]
+        return open_without_person(tmp_path, rows, table, person)
+
+    with pytest.raises(TaskError, match=r"four\spersons"):
+        send(open_with([*"pqrs", ""]))
+    np.testing.assert_array_equal(send(open_with("pqrst")), send(open_with("pqrst", person=None)))
+
+
+@pytest.mark.parametrize(("measured", "fits"), [(0, True), (1, False), (5, True)])
+def test_the_minimum_covers_those_who_have_a_value_in_each_group(tmp_path, measured, fits):
+    rows = [f"{n},0.5,{3 if n < 20 + measured else ''},{'ab'[n // 20]},{n % 2}" for n in range(40)]
+    site = open_without_person(tmp_path, rows, STUDIES["baseline groups"])
+    assert check_table(assess(site.source, site.table), site.access.client, site.settings, site).fits == fits
+    if not fits:
+        with pytest.raises(TaskError, match="ward = 'b' and a value in days"):
+            send(site)
+
+
+def test_a_crossed_cell_below_the_minimum_is_a_warning(tmp_path):
+    site = open_site(tmp_path, 5, 5, **STUDIES["baseline groups"])
+    findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
+    assert [notice.code for notice in findings.notices] == ["small-crossed-cell"]

@@ -17,7 +17,7 @@ from fedbucket.learners.additive.evaluation import read_evaluation
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.tables.columns import Split, read_split
-from fedbucket.tables.sources import Source, with_holdout_key
+from fedbucket.tables.sources import Source
 from tests.support.member_folders import TABLE, MemberFolders, read_json, run, text
 from tests.support.tables import NUMERIC, schema, table_settings
 
@@ -32,7 +32,7 @@ def study_of(privacy=None, **table):
 
 def split_of(folder, lines, study, key=b"k", declared=None):
     (path := folder / "rows.csv").write_text("\n".join(["id,age,y", *lines]))
-    return read_split(with_holdout_key(Source.of(path, declared), key), study.table, study.protects_persons)
+    return read_split(Source.of(path, declared), study.table, study.protects_persons, holdout_key=key)
 
 
 def open_ledger(nonce):
@@ -190,7 +190,7 @@ def test_a_member_evaluates_and_checks_on_the_split_of_its_rounds(tmp_path):
     grove.step(7)
     client, last = grove.file("alder"), study.total_rounds - 1
     key = derive_holdout_key(study, grove.member("alder").client.settings)
-    held_out = read_split(with_holdout_key(tmp_path / "alder/rows.csv", key), study.table).held_out
+    held_out = read_split(tmp_path / "alder/rows.csv", study.table, holdout_key=key).held_out
     state = layout.load(grove.bucket.read(str(keys.Model(study.name, last))))
     uploaded = layout.load(grove.bucket.read(str(keys.Answer(study.name, "alder", last))))["sum"]
     np.testing.assert_allclose(

@@ -5,69 +5,39 @@ position, and changing an entry breaks the chain. The spent ε is recomputed fro
 A ledger starts with an explicit genesis entry, so an empty state bucket is an error and not a fresh budget.
 """
 
-import math
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from itertools import groupby
+from dataclasses import replace
 
 from fedbucket.client.ledger.chain import (
     RESTORED,
     Chain,
     Charge,
-    Charged,
     Entry,
-    GaussianCharge,
     Genesis,
     PrunedReleases,
     Released,
-    Reservation,
     ReservationEnd,
-    ReservedRounds,
-    SampledCharge,
     UnmaskedCohort,
     read_chain,
 )
+from fedbucket.client.ledger.charges import Spending, charge_for, charged, events_of, reservation_for
 from fedbucket.client.ledger.entries import Entries
-from fedbucket.client.privacy.accounting import (
-    GaussianRelease,
-    PrivacyEvent,
-    SampledSteps,
-    epsilon,
-    epsilon_without_masks,
+from fedbucket.client.ledger.rules import (
+    check_budget,
+    check_reservations,
+    refuse_other_person,
+    refuse_other_release,
+    refuse_other_unit,
 )
 from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AlreadyExists, BudgetExceeded, InvalidDocument, LedgerError, SecondCohort
-from fedbucket.exchange.guarantee import if_masks_fail
-from fedbucket.exchange.settings import Budget, Guarantee
+from fedbucket.exchange.errors import AlreadyExists, InvalidDocument, LedgerError, SecondCohort
+from fedbucket.exchange.settings import Budget
 from fedbucket.exchange.stores import Store
-from fedbucket.tables.normalising import name_key
 
-_MULTIPLIER_TOLERANCE = 1e-11  # relative tolerance when two noise multipliers are compared
+__all__ = ["ENTRY", "Ledger", "Spending", "charge_for", "charged", "events_of", "read_chains", "refuse_other_unit"]
+
 ENTRY = "ledger"  # the metadata field of a release that holds the SHA-256 of its charge
-
-
-@dataclass(frozen=True)
-class Spending:
-    """The planned privacy cost of one round of one federation.
-
-    Attributes:
-        model_sha256: the digest of the global model that was trained; None while the cost is only being checked.
-        held_out: whether the round reads only the federation's held-out rows.
-        person: with unit "person", the column that identifies a person.
-        same_persons: as `list_same_persons` returns them for the table.
-    """
-
-    federation: str
-    settings_sha256: str
-    round: int
-    mechanism: str
-    events: tuple[PrivacyEvent, ...]
-    model_sha256: str | None = None
-    held_out: bool = False
-    person: str | None = None
-    same_persons: frozenset[str] = frozenset()
 
 
 class Ledger:
@@ -224,11 +194,11 @@ class Ledger:
             if not spendings or spendings[0].settings_sha256 in chain.reservations:
                 return chain.last
             refuse_other_unit(chain.genesis, "the budget", budget)
-            _refuse_other_person(chain, spendings[0])
+            refuse_other_person(chain, spendings[0])
             planned = [charge_for(each, chain.last) for each in spendings]
             unpaid = [each for each in planned if chain.charge_of(each.settings_sha256, each.round) is None]
-            _check_budget(budget, [*chain.charges.values(), *chain.reserved_charges(), *unpaid])
-            return _reservation_for(planned)
+            check_budget(budget, [*chain.charges.values(), *chain.reserved_charges(), *unpaid])
+            return reservation_for(planned)
 
         self._append(decide)
 
@@ -259,16 +229,16 @@ class Ledger:
     def _next(self, chain: Chain, budget: Budget, spending: Spending) -> Charge | str:
         """Return the new entry that would charge `spending`, or the hash of the existing one."""
         refuse_other_unit(chain.genesis, "the budget", budget)
-        _refuse_other_person(chain, spending)
+        refuse_other_person(chain, spending)
         events = tuple(map(charged, spending.events))
         if (hash_ := chain.charge_of(spending.settings_sha256, spending.round)) is not None:
-            _refuse_other_release(chain.charges[hash_], spending, events)
+            refuse_other_release(chain.charges[hash_], spending, events)
             return hash_
         if spending.held_out and chain.reserves_both_totals(spending.settings_sha256):
             spending = replace(spending, held_out=False)
         charge = charge_for(spending, chain.last)
-        _check_budget(budget, [*chain.charges.values(), charge])
-        _check_reservations(budget, chain, charge)
+        check_budget(budget, [*chain.charges.values(), charge])
+        check_reservations(budget, chain, charge)
         return charge
 
     def _refuse_unknown(self, charges: Collection[str], chain: Chain) -> None:
@@ -286,145 +256,3 @@ def read_chains(state: Store, entries: Entries) -> list[Chain]:
     listed = (keys.parse(key) for key in entries.under(keys.LEDGERS))
     datasets = sorted({entry.dataset for entry in listed if isinstance(entry, keys.LedgerEntry)})
     return [Ledger(state, dataset, entries).chain() for dataset in datasets]
-
-
-def refuse_other_unit(genesis: Genesis, what: str, other: Budget | Guarantee) -> None:
-    """Raise LedgerError unless `other` has the ledger's unit and adjacency: the ε of different units do not add up.
-
-    `what` names `other` in the message.
-    """
-    if (genesis.unit, genesis.adjacency) != (other.unit, other.adjacency):
-        raise LedgerError(
-            f"the privacy ledger of {genesis.dataset!r} is for unit {genesis.unit} ({genesis.adjacency}), {what} is "
-            f"for unit {other.unit} ({other.adjacency}); give the other unit a dataset name of its own"
-        )
-
-
-def charge_for(spending: Spending, previous: str) -> Charge:
-    """Return the entry that charges `spending`, after the entry with the SHA-256 `previous`."""
-    return Charge(
-        previous=previous,
-        federation=spending.federation,
-        settings_sha256=spending.settings_sha256,
-        round=spending.round,
-        model_sha256=spending.model_sha256,
-        mechanism=spending.mechanism,
-        events=tuple(map(charged, spending.events)),
-        held_out=spending.held_out,
-        person=spending.person,
-    )
-
-
-def events_of(charges: Iterable[Charge]) -> list[PrivacyEvent]:
-    """Return the events that bound the cost of `charges`, in the accountant's terms.
-
-    A federation's settings fix which rows it holds out. A row is therefore read either by its training rounds or by its
-    evaluation rounds, and only the costlier of the two counts (parallel composition). Federations add up, and so do
-    all rounds of a study that was approved with an outdated hold-out rule: none of its charges is `held_out`.
-    """
-    charges = list(charges)
-    evaluated = {charge.settings_sha256 for charge in charges if charge.held_out}
-    squares: defaultdict[tuple[str, bool], float] = defaultdict(float)
-    for charge in charges:
-        if charge.settings_sha256 in evaluated:
-            squares[charge.settings_sha256, charge.held_out] += sum(each.noise_multiplier**-2 for each in charge.events)
-    by_held_out = {digest for digest in evaluated if squares[digest, True] > squares[digest, False]}
-    counted = (charge for charge in charges if charge.held_out == (charge.settings_sha256 in by_held_out))
-    return [_event(event) for charge in counted for event in charge.events]
-
-
-def charged(event: PrivacyEvent) -> Charged:
-    """Convert an event of the accountant to the form that the ledger stores."""
-    match event:
-        case GaussianRelease(multiplier, shared_by):
-            return GaussianCharge(noise_multiplier=multiplier, shared_by=shared_by)
-        case SampledSteps(rate, multiplier, steps):
-            return SampledCharge(sampling_probability=rate, noise_multiplier=multiplier, steps=steps)
-
-
-def _event(event: Charged) -> PrivacyEvent:
-    match event:
-        case GaussianCharge():
-            return GaussianRelease(event.noise_multiplier, event.shared_by)
-        case SampledCharge():
-            return SampledSteps(event.sampling_probability, event.noise_multiplier, event.steps)
-
-
-def _refuse_other_person(chain: Chain, spending: Spending) -> None:
-    """Raise LedgerError if earlier charges identified persons by another column: their costs would not add up."""
-    first = next(iter(chain.charges.values()), None) or next(iter(chain.reservations.values()), None)
-    if first is None or first.person == spending.person:
-        return
-    if first.person and spending.person and name_key(first.person) in spending.same_persons:
-        return
-    raise LedgerError(
-        f"the ledger of {chain.genesis.dataset!r} identifies a person by the column {first.person!r}, and "
-        f"{spending.federation} by {spending.person!r}: agree on the same table.person. If these columns of two "
-        "tables identify the same persons, declare each as its table's `person` in client.toml"
-    )
-
-
-def _refuse_other_release(earlier: Charge, spending: Spending, events: Sequence[Charged]) -> None:
-    """Raise LedgerError if the planned release differs from the one that `earlier` paid for."""
-    what = f"round {spending.round} of {spending.federation}"
-    if not _same_events(earlier.events, events):  # another version of fedbucket calibrated differently
-        raise LedgerError(
-            f"{what} is charged as {earlier.events}, and would be released as {events}; finish the federation with "
-            "the version that started it"
-        )
-    if None not in (earlier.model_sha256, spending.model_sha256) and earlier.model_sha256 != spending.model_sha256:
-        raise LedgerError(
-            f"{what} is charged for the global model with SHA-256 {earlier.model_sha256}, but now starts from "
-            f"{spending.model_sha256}; nothing is released: the parent has replaced a model"
-        )
-
-
-def _same_events(earlier: Sequence[Charged], events: Sequence[Charged]) -> bool:
-    """Return whether the events are equal up to the last digits of z, which can differ between machines.
-
-    The safety margin of the noise calibration (`accounting.SAFETY_FACTOR`) is larger than this tolerance.
-    """
-    return len(earlier) == len(events) and all(
-        one.model_copy(update={"noise_multiplier": other.noise_multiplier}) == other
-        and math.isclose(one.noise_multiplier, other.noise_multiplier, rel_tol=_MULTIPLIER_TOLERANCE)
-        for one, other in zip(earlier, events, strict=True)
-    )
-
-
-def _reservation_for(charges: Sequence[Charge]) -> Reservation:
-    """Return the entry that reserves the charges of consecutive rounds of one study."""
-    runs = [list(run) for _, run in groupby(charges, key=lambda charge: (charge.events, charge.held_out))]
-    return Reservation(
-        previous=charges[0].previous,
-        federation=charges[0].federation,
-        settings_sha256=charges[0].settings_sha256,
-        rounds=tuple(
-            ReservedRounds(first=run[0].round, count=len(run), events=run[0].events, held_out=run[0].held_out)
-            for run in runs
-        ),
-        person=charges[0].person,
-    )
-
-
-def _check_reservations(budget: Budget, chain: Chain, charge: Charge) -> None:
-    """Raise BudgetExceeded if an unreserved charge would use budget that is reserved for another study."""
-    reserved = chain.reserved_charges()
-    if any((each.settings_sha256, each.round) == (charge.settings_sha256, charge.round) for each in reserved):
-        return
-    others = [each for each in reserved if each.settings_sha256 != charge.settings_sha256]
-    if others and epsilon(events_of([*chain.charges.values(), *others, charge]), budget.delta) > budget.epsilon:
-        studies = ", ".join(sorted({each.federation for each in others}))
-        raise BudgetExceeded(
-            f"round {charge.round} of {charge.federation} needs budget that is reserved for {studies}; the budget is "
-            f"ε = {budget.epsilon:g} ({budget.in_words})"
-        )
-
-
-def _check_budget(budget: Budget, charges: list[Charge]) -> None:
-    events = events_of(charges)
-    if (spent := epsilon(events, budget.delta)) > budget.epsilon:
-        alone = if_masks_fail(epsilon_without_masks(events, budget.delta), budget.in_words)
-        raise BudgetExceeded(
-            f"round {charges[-1].round} of {charges[-1].federation} would take the privacy ledger to ε = {spent:.4g}, "
-            f"but the budget is {budget.epsilon:g} ({budget.in_words}){alone}"
-        )

@@ -3,10 +3,13 @@
 from typing import Literal
 
 from fedbucket.client.studies.member import Member
+from fedbucket.client.table_choice import select_table
 from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import DeclineCode, Departure, DepartureCode, Members
 from fedbucket.exchange.documents import Document, find
 from fedbucket.exchange.errors import ConsentRefused, InvalidDocument
+from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu, in_words
+from fedbucket.exchange.promise import state_total_epsilon
 from fedbucket.exchange.settings import Budget, Count, FederationName, FederationSettings, Identifier, Sha256
 from fedbucket.exchange.stores import Store, exists
 
@@ -109,13 +112,30 @@ def check_approval(member: Member, settings: FederationSettings, approval: Appro
 
 
 def check_mechanism(member: Member, settings: FederationSettings) -> None:
-    """Raise ConsentRefused unless the member accepts the study's privacy mechanism."""
+    """Raise ConsentRefused unless the member accepts the study's privacy mechanism, and its ε if masks fail."""
     accepted, mechanism = member.membership(settings.name).mechanisms, settings.privacy.mechanism
     if accepted is not None and mechanism not in accepted:
         found = f"uses the mechanism {mechanism!r}" if settings.guarantee else "has no differential privacy"
         raise ConsentRefused(
             f"{settings.name} {found}, and {member.id} accepts only {list(accepted)} (`mechanisms` in [[consortium]] "
             "of client.toml). Nothing was sent: decline the study with the code `privacy`, or change that setting"
+        )
+    _check_fallback(member, settings)
+
+
+def _check_fallback(member: Member, settings: FederationSettings) -> None:
+    limit, guarantee = member.membership(settings.name).max_epsilon_if_masks_fail, settings.guarantee
+    total = None if limit is None else state_total_epsilon(settings)
+    if limit is None or guarantee is None or total is None or total.if_masks_fail is None:
+        return
+    delta = (select_table(member.client.settings, settings).budget or guarantee).delta
+    unmasked = gaussian_epsilon(gaussian_mu(total.if_masks_fail, total.delta), delta)
+    if unmasked > limit:
+        raise ConsentRefused(
+            f"if secure aggregation fails, {settings.name} has ε = {unmasked:.4g} "
+            f"({in_words(guarantee.unit, guarantee.adjacency, delta)}), and {member.id} accepts at most {limit:g} "
+            "(`max_epsilon_if_masks_fail` in [[consortium]] of client.toml). Nothing was sent: decline the study with "
+            "the code `privacy`, or change that setting"
         )
 
 

@@ -1,19 +1,24 @@
-"""An approval holds for the table that was reviewed: for its source, its ledger and the query that made it.
+"""An approval holds for the table that was reviewed: its source, its ledger, its query and its declarations.
 
     approvals/S/table.N   what a person approved (1), or confirmed before the first release (2, …)
     decisions/S/table.N   in private state: what the client saw first, where the person's record N is incomplete
     decisions/S/table     in private state: the table of the first release, which no later record changes
 
+The declarations lie beside the first and the last as `….file`, because earlier versions refuse a new field.
 Rows are not bound, so they may be added and erased.
 """
 
 import os
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar
+
+from pydantic import Field
 
 from fedbucket.client.data import find_query_digest
 from fedbucket.client.ledger.ledger import read_chains
 from fedbucket.client.studies.budgets import ledger_for
+from fedbucket.client.studies.declarations import Declarations, compare_declarations, read_declarations
 from fedbucket.client.studies.member import Member
 from fedbucket.client.table_choice import select_table
 from fedbucket.exchange import keys
@@ -24,6 +29,7 @@ from fedbucket.exchange.settings.client import DEFAULT_TABLE
 from fedbucket.exchange.stores import exists
 
 _SHOWN_DIGITS = 16
+_Record = TypeVar("_Record", bound=Document)
 
 
 class BoundTable(Document):
@@ -35,6 +41,7 @@ class BoundTable(Document):
         ledger: the one that pays or, without differential privacy, the one that notes the study.
         query_sha256: the digest of the query, if it is an extract.
         is_query_known: False if the table could not be read.
+        declarations: None for an approval before 0.4.0, which binds none.
     """
 
     name: Identifier
@@ -43,11 +50,12 @@ class BoundTable(Document):
     ledger: Identifier
     query_sha256: Sha256 | None = None
     is_query_known: bool = False
+    declarations: Declarations | None = Field(None, exclude=True)
 
     @property
     def sha256(self) -> str:
         """The digest of all fields."""
-        return sha256(self.to_bytes())
+        return sha256(self.to_bytes() + (self.declarations.to_bytes() if self.declarations else b""))
 
 
 class TableApproval(Document):
@@ -67,9 +75,12 @@ def observe_table(member: Member, settings: FederationSettings, *, with_query: b
 def record_table(member: Member, federation: str, table: BoundTable, approver: str) -> None:
     """Store that a person has reviewed this table for a study."""
     record = TableApproval(federation=federation, table=table, approver=approver, decided_at=int(member.clock()))
-    member.approvals.create(
-        str(keys.TableApproval(federation, _count_records(member, federation) + 1)), record.to_bytes()
-    )
+    number = _count_records(member, federation) + 1
+    while exists(member.approvals, str(keys.ApprovedDeclarations(federation, number))):  # left by an interrupted call
+        number += 1
+    if table.declarations is not None:
+        member.approvals.create(str(keys.ApprovedDeclarations(federation, number)), table.declarations.to_bytes())
+    member.approvals.create(str(keys.TableApproval(federation, number)), record.to_bytes())
 
 
 def find_bound_table(member: Member, federation: str) -> BoundTable | None:
@@ -88,9 +99,11 @@ def complete_bound_table(member: Member, settings: FederationSettings) -> BoundT
     bound = _find_reviewed(member, settings.name, number)
     if bound is not None and bound.is_query_known:
         return bound
+    declarations = bound.declarations if bound else None
     if bound is None:  # earlier versions knew only the default table
         bound = _observe(member, member.client.settings.with_table(DEFAULT_TABLE), settings, with_query=False)
-    return _create_once(member, str(keys.SeenTable(settings.name, number)), _add_query(member, bound))
+    seen = _create_once(member, str(keys.SeenTable(settings.name, number)), _add_query(member, bound))
+    return _declaring(seen, declarations)
 
 
 def require_bound_table(member: Member, settings: FederationSettings, is_releasing: bool = False) -> str:
@@ -102,7 +115,7 @@ def require_bound_table(member: Member, settings: FederationSettings, is_releasi
     bound, current = complete_bound_table(member, settings), observe_table(member, settings)
     changes = list_changes(bound, current, member.folder)
     if not changes and is_releasing:
-        bound = _create_once(member, str(keys.ReleasedTable(settings.name)), bound)
+        bound = _fix_table(member, settings.name, bound)
         changes = list_changes(bound, current, member.folder)
     if changes:
         remedy = describe_remedy(settings.name, has_released(member, settings.name))
@@ -132,6 +145,8 @@ def list_changes(bound: BoundTable, current: BoundTable, folder: Path) -> list[s
         changes.append(f"its ledger was {bound.ledger!r} and is {current.ledger!r}")
     if bound.is_query_known and current.is_query_known and bound.query_sha256 != current.query_sha256:
         changes.append(f"it was {describe_query(bound)} and is {describe_query(current)}")
+    if bound.declarations is not None and current.declarations is not None:
+        changes += compare_declarations(bound.declarations, current.declarations)
     return changes
 
 
@@ -158,7 +173,13 @@ def is_same_source(folder: Path, one: str, other: str) -> bool:
 
 def _observe(member: Member, client: ClientSettings, settings: FederationSettings, with_query: bool) -> BoundTable:
     sheet = client.file.sheet if client.file else None
-    table = BoundTable(name=client.table_name, source=client.data, sheet=sheet, ledger=ledger_for(client, settings))
+    table = BoundTable(
+        name=client.table_name,
+        source=client.data,
+        sheet=sheet,
+        ledger=ledger_for(client, settings),
+        declarations=read_declarations(client.file, settings.table),
+    )
     return _add_query(member, table) if with_query else table
 
 
@@ -173,20 +194,40 @@ def _count_records(member: Member, federation: str) -> int:
 
 
 def _find_released(member: Member, federation: str) -> BoundTable | None:
-    return find(member.state, str(keys.ReleasedTable(federation)), BoundTable)
+    table = find(member.state, str(keys.ReleasedTable(federation)), BoundTable)
+    if table is None:
+        return None
+    declarations = find(member.state, str(keys.ReleasedDeclarations(federation)), Declarations)
+    return _declaring(table, declarations or _find_declarations(member, federation, _count_records(member, federation)))
 
 
 def _find_reviewed(member: Member, federation: str, number: int) -> BoundTable | None:
     record = find(member.approvals, str(keys.TableApproval(federation, number)), TableApproval)
-    if record is not None and record.table.is_query_known:
-        return record.table
-    seen = find(member.state, str(keys.SeenTable(federation, number)), BoundTable)
-    return seen or (record.table if record else None)
+    table = record.table if record else None
+    if table is None or not table.is_query_known:
+        table = find(member.state, str(keys.SeenTable(federation, number)), BoundTable) or table
+    return table and _declaring(table, _find_declarations(member, federation, number))
 
 
-def _create_once(member: Member, key: str, table: BoundTable) -> BoundTable:
-    """Store a table in private state unless the key is taken, and return what the key holds."""
+def _find_declarations(member: Member, federation: str, number: int) -> Declarations | None:
+    return find(member.approvals, str(keys.ApprovedDeclarations(federation, number)), Declarations)
+
+
+def _declaring(table: BoundTable, declarations: Declarations | None) -> BoundTable:
+    return table.model_copy(update={"declarations": declarations})
+
+
+def _fix_table(member: Member, federation: str, bound: BoundTable) -> BoundTable:
+    """Store the table of the first release unless one is stored, and return the stored one."""
+    table = _create_once(member, str(keys.ReleasedTable(federation)), bound)
+    if bound.declarations is None:
+        return table
+    return _declaring(table, _create_once(member, str(keys.ReleasedDeclarations(federation)), bound.declarations))
+
+
+def _create_once(member: Member, key: str, record: _Record) -> _Record:
+    """Store a record in private state unless the key is taken, and return what the key holds."""
     if not exists(member.state, key):
         with suppress(AlreadyExists):
-            member.state.create(key, table.to_bytes())
-    return BoundTable.from_bytes(member.state.read(key), key)
+            member.state.create(key, record.to_bytes())
+    return record.from_bytes(member.state.read(key), key)

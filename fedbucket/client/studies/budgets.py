@@ -2,6 +2,7 @@
 
 from bisect import bisect_right
 from dataclasses import dataclass, replace
+from itertools import product
 
 from fedbucket.client.ledger.chain import Chain
 from fedbucket.client.ledger.ledger import Ledger, Spending, charge_for, events_of, read_chains
@@ -50,8 +51,18 @@ def dataset_for(client: ClientSettings, guarantee: Guarantee | Budget) -> str:
     """Return the name of the ledger that pays. A data set has one per unit, so no approval gets a fresh budget."""
     if is_same_unit(client.budget, guarantee):
         return client.dataset
-    stem = client.dataset if len(client.dataset) <= _LONGEST_STEM else sha256(client.dataset.encode())[:16]
-    return f"{stem}-{guarantee.unit}" + ("-replace-one" if guarantee.adjacency == "replace-one" else "")
+    return _name_unit_ledger(client.dataset, guarantee.unit, guarantee.adjacency)
+
+
+def list_unit_ledgers(dataset: str) -> set[str]:
+    """Return the names that a data set's ledgers can have, for any unit."""
+    terms = product(("example", "person", "client"), ("add-or-remove", "replace-one"))
+    return {dataset, *(_name_unit_ledger(dataset, unit, adjacency) for unit, adjacency in terms)}
+
+
+def _name_unit_ledger(dataset: str, unit: str, adjacency: str) -> str:
+    stem = dataset if len(dataset) <= _LONGEST_STEM else sha256(dataset.encode())[:16]
+    return f"{stem}-{unit}" + ("-replace-one" if adjacency == "replace-one" else "")
 
 
 def ledger_for(client: ClientSettings, settings: FederationSettings) -> str:

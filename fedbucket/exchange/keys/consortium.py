@@ -182,6 +182,23 @@ class ReleasedTable(BaseKey):
     federation: str
 
 
+@dataclass(frozen=True, order=True)
+class ApprovedDeclarations(BaseKey):
+    """Beside a `TableApproval`: the `[file]` declarations that it binds."""
+
+    pattern = "{federation}/approvals/table.{number:04d}.file.json"
+    federation: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class ReleasedDeclarations(BaseKey):
+    """Beside a `ReleasedTable`: the `[file]` declarations of a study's first release."""
+
+    pattern = "{federation}/decisions/table.file.json"
+    federation: str
+
+
 ConsortiumKey = (
     Members
     | Proposal
@@ -201,6 +218,8 @@ ConsortiumKey = (
     | Offer
     | KeptOffer
     | TableApproval
+    | ApprovedDeclarations
+    | ReleasedDeclarations
     | SeenTable
     | ReleasedTable
 )

@@ -79,6 +79,8 @@ class Membership(Document):
     """Whether only the deployed functions can read the parent bucket. Commands then read the functions' copies."""
     mechanisms: tuple[str, ...] | None = Field(None, exclude_if=absent_unless_used)
     """The values of `privacy.mechanism` that a study may have. None accepts any, including "none"."""
+    max_epsilon_if_masks_fail: Positive | None = Field(None, exclude_if=absent_unless_used)
+    """As in an agreement, for each study whose members share their noise. None accepts any."""
     default_table: Identifier | None = Field(None, exclude_if=absent_unless_used)
     """The table that answers studies which name none. None selects `data`."""
     tables: dict[Identifier, Identifier] = Field({}, exclude_if=lambda tables: not tables)
@@ -126,7 +128,7 @@ class ClientSettings(Document):
     None selects 64, or up to 1024 for a small model of linear layers.
     """
     min_rows: Count | None = Field(None, exclude_if=absent_unless_used)
-    """Without differential privacy, the fewest rows over which a table model's exact sum is sent."""
+    """Without differential privacy, the fewest persons, or else rows, over which a table model's exact sum is sent."""
     person: Text | None = Field(None, exclude_if=absent_unless_used)
     """The column that identifies a person. Those of the tables of one ledger identify the same persons."""
     tables: dict[Identifier, NamedTable] = Field({}, exclude_if=lambda tables: not tables)

@@ -22,5 +22,6 @@ class AdditiveSite(SumSite):
             raise TaskError(f"the global model of {name} does not have the agreed [table]: run `fedbucket verify`")
         self.kind.load(file, name).require_fitted(name)
         federated = AdditiveModel.from_state(self.table, file.state)
-        personalized = personalize_additive(federated, *read_training_rows(self.source, self.table))
+        rows, persons = read_training_rows(self.source, self.table, self._sums.find_holdout_key(self.settings))
+        personalized = personalize_additive(federated, rows, persons)
         return personalized, AdditiveModel.from_state(self.table, personalized.tensors)

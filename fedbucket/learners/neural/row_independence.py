@@ -134,7 +134,7 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
     removed = {row for row in range(rows // 2) if row % 3}
     fewer_train, fewer_held_out = _load(task, write, folder / "fewer" / source.name, removed)
     new = fewer_train - train
-    if held_out and train:
+    if held_out and train and held_out != train:
         return bool(new & held_out or (fewer_held_out - held_out) & train)
     if 0 < train.total() < rows:  # the task shows no split with the rows that it holds out
         return 0 < new.total() <= fewer_train.total() / 2

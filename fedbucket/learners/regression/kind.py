@@ -59,9 +59,10 @@ class RegressionKind(SumKind):
     def list_splits(self) -> list[SplitBy]:
         table = self.table
         groups = [SplitBy((table.survival.group,))] if table.survival and table.survival.group else []
+        groups += [SplitBy((*group.columns, table.target), is_binding=False) for group in groups]
         terms = [(table.target,), *((name,) for name in table.features), *table.regression.interactions]
         categorical = (term for term in terms if all(isinstance(table.columns.get(name), Category) for name in term))
-        return groups + [SplitBy(term, is_term=True) for term in categorical]
+        return groups + [SplitBy(term, is_term=True) for term in categorical] + super().list_splits()
 
     def forecast(self, event_rate: float | None = None) -> Forecast:
         return forecast_regression(self.settings, event_rate)

@@ -10,7 +10,7 @@ from fedbucket.learners.statistics.counts import ALL_SITES, CountsLearner, descr
 from fedbucket.learners.statistics.methods import choose_learner
 from fedbucket.learners.statistics.presentation import present_counts, present_statistics
 from fedbucket.learners.sums.learner import Study, SumLearner
-from fedbucket.learners.sums.min_rows import SplitBy
+from fedbucket.learners.sums.min_rows import SplitBy, list_numbers
 from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.sums.report_kind import ReportKind
 from fedbucket.results.study import StudyResult
@@ -39,7 +39,11 @@ class StatisticsKind(ReportKind):
     def list_splits(self) -> list[SplitBy]:
         by = self.table.baseline.by if self.table.baseline else None
         categories = [name for name, column in self.table.columns.items() if isinstance(column, Category)]
-        return [SplitBy((name,), counts_unlisted=name == by) for name in categories]
+        groups = (by,) if by else ()
+        levels = [SplitBy((name,), counts_unlisted=name == by) for name in categories]
+        values = [SplitBy(groups, number=name) for name in list_numbers(self.table.columns)]
+        crossed = [SplitBy((*groups, name), is_binding=False) for name in categories if groups and name != by]
+        return [*levels, *values, *crossed]
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         from fedbucket.learners.statistics.published import read_statistics  # a client's package has no aggregator

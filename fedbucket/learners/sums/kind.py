@@ -25,7 +25,7 @@ from fedbucket.learners.flow_results import describe_flow, read_absences
 from fedbucket.learners.kind import Description, ModelKind
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import FITTED_ROUNDS, Study, SumLearner, run_in_memory, study_of
-from fedbucket.learners.sums.min_rows import SplitBy
+from fedbucket.learners.sums.min_rows import SplitBy, list_numbers
 from fedbucket.learners.sums.per_site import PerSiteLearner, read_sites
 from fedbucket.learners.sums.row_flow import FlowCountingLearner, read_flow
 from fedbucket.models.table_model import Predictor, TableModel, check_tensors
@@ -262,8 +262,9 @@ class SumKind(ModelKind):
         return rows
 
     def list_splits(self) -> list[SplitBy]:
-        """Return the categories by whose levels the results are split, to which a client's `min_rows` applies."""
-        return []
+        """Return the parts of the rows that have sums of their own, to which a client's `min_rows` applies."""
+        numbers = list_numbers(self.table.features) if self.has_model else []
+        return [SplitBy((), is_term=True, number=name) for name in numbers]
 
     def count_summed_rows(self, rows: Columns) -> int:
         """Return how many of the rows enter a sum."""

@@ -4,12 +4,14 @@ A study that falls short is refused as a whole. Leaving out a small group would 
 the group exists.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
 
 from fedbucket.exchange.settings import Table
+from fedbucket.exchange.settings.table import Column
 from fedbucket.tables.columns import Columns
 from fedbucket.wording import count
 
@@ -18,16 +20,20 @@ MOST_FOR_A_TERM = 20
 
 
 class SplitBy(NamedTuple):
-    """One category, or two crossed ones, by whose levels a study's sums are split.
+    """Up to two categories, by whose levels a study's sums are split.
 
     Attributes:
         is_term: whether the levels are terms or outcomes of a model, and not groups with figures of their own.
         counts_unlisted: whether the rows without a listed, non-empty level form a cell too.
+        number: a column of numbers or dates. Only the rows that have a value in it count.
+        is_binding: False for counts that a review shows, but for which no study is refused.
     """
 
     columns: tuple[str, ...]
     is_term: bool = False
     counts_unlisted: bool = True
+    number: str | None = None
+    is_binding: bool = True
 
 
 class Cell(NamedTuple):
@@ -35,7 +41,7 @@ class Cell(NamedTuple):
 
     Attributes:
         name: such as "ward = 'c'"; empty for all rows.
-        size: the number of persons where the study names them, and otherwise of rows.
+        size: the number of persons where the study or the site names them, and otherwise of rows.
         unit: "person" or "row".
     """
 
@@ -43,35 +49,63 @@ class Cell(NamedTuple):
     size: int
     unit: str
     is_term: bool = False
+    is_binding: bool = True
 
     def __str__(self) -> str:
         return count(self.size, self.unit) + (f" with {self.name}" if self.name else "")
 
     def is_too_small(self, min_rows: int) -> bool:
         """Return whether it has too few persons, but more than none."""
-        return 0 < self.size < (min(min_rows, MOST_FOR_A_TERM) if self.is_term else min_rows)
+        return self.is_binding and 0 < self.size < (min(min_rows, MOST_FOR_A_TERM) if self.is_term else min_rows)
 
 
 def count_persons(rows: Columns) -> int:
     """Return the number of persons or, if the rows name none, of rows."""
-    return len(rows) if rows.persons is None else len(np.unique(rows.persons))
+    if rows.persons is not None:
+        return len(np.unique(rows.persons))
+    if rows.own_persons is None or not len(rows):
+        return len(rows)
+    return max(1, int(np.count_nonzero(np.unique(rows.own_persons))))  # a row that names nobody may be any one's
+
+
+def list_numbers(columns: Mapping[str, Column]) -> list[str]:
+    """Return the names of the columns of numbers and dates."""
+    return [name for name, column in columns.items() if column.kind != "category"]
 
 
 def list_cells(table: Table, rows: Columns, splits: Iterable[SplitBy]) -> list[Cell]:
     """Return the cell of all rows, and then every cell of `splits` that is not empty, smallest first."""
-    unit = "row" if rows.persons is None else "person"
-    cells = [Cell(name, size, unit, split.is_term) for split in splits for name, size in _count(table, rows, split)]
+    unit = "row" if rows.persons is None and rows.own_persons is None else "person"
+    cells = [
+        Cell(name, size, unit, split.is_term, split.is_binding)
+        for split in splits
+        for name, size in _count(table, rows, split)
+    ]
     return [Cell("", count_persons(rows), unit), *sorted(cells, key=lambda cell: cell.size)]
 
 
 def _count(table: Table, rows: Columns, split: SplitBy) -> Iterator[tuple[str, int]]:
-    levels = np.column_stack([rows.values[name] for name in split.columns])
-    if rows.persons is not None:
-        levels = np.unique(np.column_stack([levels, rows.persons]), axis=0)[:, :-1]
-    for indices, size in zip(*np.unique(levels, axis=0, return_counts=True), strict=True):
-        texts = [_find_level(table, name, index) for name, index in zip(split.columns, indices, strict=True)]
+    counted = replace(rows, values={name: rows.values[name] for name in split.columns})
+    conditions = []
+    if split.number is not None:
+        has_value = ~np.isnan(rows.values[split.number])
+        if has_value.all():  # the cells are those without it
+            return
+        counted, conditions = counted.take(has_value), [f"a value in {split.number}"]
+    for cell in _divide(counted, split.columns):
+        texts = [_find_level(table, name, cell.values[name][0]) for name in split.columns]
         if split.counts_unlisted or all(texts):
-            yield " and ".join(map(_name_level, split.columns, texts)), int(size)
+            yield " and ".join([*map(_name_level, split.columns, texts), *conditions]), count_persons(cell)
+
+
+def _divide(rows: Columns, categories: Sequence[str]) -> Iterator[Columns]:
+    """Yield the rows of each combination of levels that occurs."""
+    if categories:
+        levels = rows.values[categories[0]]
+        for level in np.unique(levels):
+            yield from _divide(rows.take(levels == level), categories[1:])
+    elif len(rows):
+        yield rows
 
 
 def _find_level(table: Table, name: str, index: int) -> str:

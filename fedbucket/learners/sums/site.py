@@ -47,7 +47,7 @@ class SumSite(Site[Predictor]):
 
     @property
     def source(self) -> str:
-        return self._sums.locate(self.settings)
+        return self._find_source()
 
     @property
     def schema(self) -> Table:

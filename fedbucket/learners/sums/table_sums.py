@@ -21,7 +21,7 @@ from fedbucket.learners.sums.min_rows import Cell, count_persons, list_cells
 from fedbucket.learners.sums.plans import learner_of, sum_kind_of
 from fedbucket.tables.columns import Split, read_split
 from fedbucket.tables.holdout import HELD_OUT
-from fedbucket.tables.sources import declaration_of, fingerprint, with_holdout_key
+from fedbucket.tables.sources import declaration_of, fingerprint
 from fedbucket.tables.verdict import has_too_many_malformed, skipping_malformed
 from fedbucket.wording import count
 
@@ -92,14 +92,14 @@ class TableSums:
 
     def read(self, settings: FederationSettings) -> Split:
         """Return the client's rows, whatever task its agreement names; raises TaskError."""
-        return self.read_located(self.locate(settings), settings)
+        return self.read_located(self._find_source(), settings)
 
-    def locate(self, settings: FederationSettings) -> str:
-        """Return the client's file, with its declaration and the key by which a study holds out rows."""
+    def find_holdout_key(self, settings: FederationSettings) -> bytes:
+        """Return the key by which a study holds out rows."""
         if settings.sha256 not in self._derived_keys:
             key = self._given_key or derive_holdout_key(settings, self._settings, self._state)
             self._derived_keys = {settings.sha256: key}
-        return with_holdout_key(self._find_source(), self._derived_keys[settings.sha256])
+        return self._derived_keys[settings.sha256]
 
     def notes(self, split: Split, settings: FederationSettings) -> list[str]:
         """Return remarks on the rows for the client's operators. They are never sent."""
@@ -121,7 +121,7 @@ class TableSums:
                 raise TaskError(_describe_refusal(self._settings, cell))
 
     def read_located(self, path: str, settings: FederationSettings) -> Split:
-        """Return the rows in what `locate` has returned; raises TaskError."""
+        """Return the rows in the client's file, which the caller has located; raises TaskError."""
         table = learner_of(settings).study.table
         if table.holdout == "secret" and table.encoder is not None and table.encoder.reads == "image":
             return self._parse(path, settings)  # an image can change, and so its set, while the table does not
@@ -136,7 +136,15 @@ class TableSums:
         table = learner_of(settings).study.table
         is_tolerant = settings.guarantee is not None and not declaration_of(path).skip_malformed
         source = skipping_malformed(path) if is_tolerant else path
-        split = read_split(source, table, settings.protects_persons, with_persons=settings.sends_exact_sums)
+        counts_own_persons = settings.sends_exact_sums and self._settings.min_rows and table.person is None
+        split = read_split(
+            source,
+            table,
+            settings.protects_persons,
+            with_persons=settings.sends_exact_sums,
+            holdout_key=self.find_holdout_key(settings),
+            own_person=self._settings.person if counts_own_persons else None,
+        )
         if is_tolerant and split.skipped_lines:
             malformed = f"{count(split.skipped_lines, 'malformed line')} in {path}: `fedbucket check` shows the first"
             if has_too_many_malformed(split.skipped_lines, split.parsed_rows):
@@ -180,7 +188,7 @@ def _list_cells(settings: FederationSettings, split: Split) -> list[Cell]:
 
 
 def _describe_refusal(own: ClientSettings, cell: Cell) -> str:
-    remedy = "merged levels" if cell.name else "wider inclusion criteria"
+    remedy = "merged levels or fewer columns" if cell.name else "wider inclusion criteria"
     return (
         f"{own.id} sends no exact sum over {cell}: client.toml has min_rows = {own.min_rows}. "
         f"Ask for differential privacy or {remedy}, or lower min_rows"

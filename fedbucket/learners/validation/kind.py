@@ -111,7 +111,8 @@ class ValidationKind(ReportKind):
     def list_splits(self) -> list[SplitBy]:
         by = section_of(self.table).by
         groups = [SplitBy((by,))] if by else []
-        return [*groups, SplitBy((self.table.target,), is_term=True)] if self.table.classes else groups
+        crossed = [SplitBy((by, self.table.target), is_binding=False)] if by else []
+        return [*groups, SplitBy((self.table.target,), is_term=True), *crossed] if self.table.classes else groups
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         if not self.is_fitted(store, round_):

@@ -1,0 +1,107 @@
+"""The cost of a round, as it is planned, as a ledger stores it, and as the accountant composes it."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+
+from fedbucket.client.ledger.chain import (
+    Charge,
+    Charged,
+    GaussianCharge,
+    Reservation,
+    ReservedRounds,
+    SampledCharge,
+)
+from fedbucket.client.privacy.accounting import (
+    GaussianRelease,
+    PrivacyEvent,
+    SampledSteps,
+)
+
+
+@dataclass(frozen=True)
+class Spending:
+    """The planned privacy cost of one round of one federation.
+
+    Attributes:
+        model_sha256: the digest of the global model that was trained; None while the cost is only being checked.
+        held_out: whether the round reads only the federation's held-out rows.
+        person: with unit "person", the column that identifies a person.
+        same_persons: as `list_same_persons` returns them for the table.
+    """
+
+    federation: str
+    settings_sha256: str
+    round: int
+    mechanism: str
+    events: tuple[PrivacyEvent, ...]
+    model_sha256: str | None = None
+    held_out: bool = False
+    person: str | None = None
+    same_persons: frozenset[str] = frozenset()
+
+
+def charge_for(spending: Spending, previous: str) -> Charge:
+    """Return the entry that charges `spending`, after the entry with the SHA-256 `previous`."""
+    return Charge(
+        previous=previous,
+        federation=spending.federation,
+        settings_sha256=spending.settings_sha256,
+        round=spending.round,
+        model_sha256=spending.model_sha256,
+        mechanism=spending.mechanism,
+        events=tuple(map(charged, spending.events)),
+        held_out=spending.held_out,
+        person=spending.person,
+    )
+
+
+def reservation_for(charges: Sequence[Charge]) -> Reservation:
+    """Return the entry that reserves the charges of consecutive rounds of one study."""
+    runs = [list(run) for _, run in groupby(charges, key=lambda charge: (charge.events, charge.held_out))]
+    return Reservation(
+        previous=charges[0].previous,
+        federation=charges[0].federation,
+        settings_sha256=charges[0].settings_sha256,
+        rounds=tuple(
+            ReservedRounds(first=run[0].round, count=len(run), events=run[0].events, held_out=run[0].held_out)
+            for run in runs
+        ),
+        person=charges[0].person,
+    )
+
+
+def events_of(charges: Iterable[Charge]) -> list[PrivacyEvent]:
+    """Return the events that bound the cost of `charges`, in the accountant's terms.
+
+    A federation's settings fix which rows it holds out. A row is therefore read either by its training rounds or by its
+    evaluation rounds, and only the costlier of the two counts (parallel composition). Federations add up, and so do
+    all rounds of a study that was approved with an outdated hold-out rule: none of its charges is `held_out`.
+    """
+    charges = list(charges)
+    evaluated = {charge.settings_sha256 for charge in charges if charge.held_out}
+    squares: defaultdict[tuple[str, bool], float] = defaultdict(float)
+    for charge in charges:
+        if charge.settings_sha256 in evaluated:
+            squares[charge.settings_sha256, charge.held_out] += sum(each.noise_multiplier**-2 for each in charge.events)
+    by_held_out = {digest for digest in evaluated if squares[digest, True] > squares[digest, False]}
+    counted = (charge for charge in charges if charge.held_out == (charge.settings_sha256 in by_held_out))
+    return [_event(event) for charge in counted for event in charge.events]
+
+
+def charged(event: PrivacyEvent) -> Charged:
+    """Convert an event of the accountant to the form that the ledger stores."""
+    match event:
+        case GaussianRelease(multiplier, shared_by):
+            return GaussianCharge(noise_multiplier=multiplier, shared_by=shared_by)
+        case SampledSteps(rate, multiplier, steps):
+            return SampledCharge(sampling_probability=rate, noise_multiplier=multiplier, steps=steps)
+
+
+def _event(event: Charged) -> PrivacyEvent:
+    match event:
+        case GaussianCharge():
+            return GaussianRelease(event.noise_multiplier, event.shared_by)
+        case SampledCharge():
+            return SampledSteps(event.sampling_probability, event.noise_multiplier, event.steps)

@@ -1,0 +1,99 @@
+"""The rules by which a ledger refuses a charge or a reservation."""
+
+import math
+from collections.abc import Sequence
+
+from fedbucket.client.ledger.chain import (
+    Chain,
+    Charge,
+    Charged,
+    Genesis,
+)
+from fedbucket.client.ledger.charges import Spending, events_of
+from fedbucket.client.privacy.accounting import (
+    epsilon,
+    epsilon_without_masks,
+)
+from fedbucket.exchange.errors import BudgetExceeded, LedgerError
+from fedbucket.exchange.guarantee import if_masks_fail
+from fedbucket.exchange.settings import Budget, Guarantee
+from fedbucket.tables.normalising import name_key
+
+_MULTIPLIER_TOLERANCE = 1e-11  # relative tolerance when two noise multipliers are compared
+
+
+def refuse_other_unit(genesis: Genesis, what: str, other: Budget | Guarantee) -> None:
+    """Raise LedgerError unless `other` has the ledger's unit and adjacency: the ε of different units do not add up.
+
+    `what` names `other` in the message.
+    """
+    if (genesis.unit, genesis.adjacency) != (other.unit, other.adjacency):
+        raise LedgerError(
+            f"the privacy ledger of {genesis.dataset!r} is for unit {genesis.unit} ({genesis.adjacency}), {what} is "
+            f"for unit {other.unit} ({other.adjacency}); give the other unit a dataset name of its own"
+        )
+
+
+def refuse_other_person(chain: Chain, spending: Spending) -> None:
+    """Raise LedgerError if earlier charges identified persons by another column: their costs would not add up."""
+    first = next(iter(chain.charges.values()), None) or next(iter(chain.reservations.values()), None)
+    if first is None or first.person == spending.person:
+        return
+    if first.person and spending.person and name_key(first.person) in spending.same_persons:
+        return
+    raise LedgerError(
+        f"the ledger of {chain.genesis.dataset!r} identifies a person by the column {first.person!r}, and "
+        f"{spending.federation} by {spending.person!r}: agree on the same table.person. If these columns of two "
+        "tables identify the same persons, declare each as its table's `person` in client.toml"
+    )
+
+
+def refuse_other_release(earlier: Charge, spending: Spending, events: Sequence[Charged]) -> None:
+    """Raise LedgerError if the planned release differs from the one that `earlier` paid for."""
+    what = f"round {spending.round} of {spending.federation}"
+    if not _same_events(earlier.events, events):  # another version of fedbucket calibrated differently
+        raise LedgerError(
+            f"{what} is charged as {earlier.events}, and would be released as {events}; finish the federation with "
+            "the version that started it"
+        )
+    if None not in (earlier.model_sha256, spending.model_sha256) and earlier.model_sha256 != spending.model_sha256:
+        raise LedgerError(
+            f"{what} is charged for the global model with SHA-256 {earlier.model_sha256}, but now starts from "
+            f"{spending.model_sha256}; nothing is released: the parent has replaced a model"
+        )
+
+
+def _same_events(earlier: Sequence[Charged], events: Sequence[Charged]) -> bool:
+    """Return whether the events are equal up to the last digits of z, which can differ between machines.
+
+    The safety margin of the noise calibration (`accounting.SAFETY_FACTOR`) is larger than this tolerance.
+    """
+    return len(earlier) == len(events) and all(
+        one.model_copy(update={"noise_multiplier": other.noise_multiplier}) == other
+        and math.isclose(one.noise_multiplier, other.noise_multiplier, rel_tol=_MULTIPLIER_TOLERANCE)
+        for one, other in zip(earlier, events, strict=True)
+    )
+
+
+def check_reservations(budget: Budget, chain: Chain, charge: Charge) -> None:
+    """Raise BudgetExceeded if an unreserved charge would use budget that is reserved for another study."""
+    reserved = chain.reserved_charges()
+    if any((each.settings_sha256, each.round) == (charge.settings_sha256, charge.round) for each in reserved):
+        return
+    others = [each for each in reserved if each.settings_sha256 != charge.settings_sha256]
+    if others and epsilon(events_of([*chain.charges.values(), *others, charge]), budget.delta) > budget.epsilon:
+        studies = ", ".join(sorted({each.federation for each in others}))
+        raise BudgetExceeded(
+            f"round {charge.round} of {charge.federation} needs budget that is reserved for {studies}; the budget is "
+            f"ε = {budget.epsilon:g} ({budget.in_words})"
+        )
+
+
+def check_budget(budget: Budget, charges: list[Charge]) -> None:
+    events = events_of(charges)
+    if (spent := epsilon(events, budget.delta)) > budget.epsilon:
+        alone = if_masks_fail(epsilon_without_masks(events, budget.delta), budget.in_words)
+        raise BudgetExceeded(
+            f"round {charges[-1].round} of {charges[-1].federation} would take the privacy ledger to ε = {spent:.4g}, "
+            f"but the budget is {budget.epsilon:g} ({budget.in_words}){alone}"
+        )

@@ -1,0 +1,102 @@
+"""A notice of every code reaches every output, whole."""
+
+import html
+import io
+import re
+from dataclasses import replace
+
+import docx
+import pytest
+
+from fedbucket.commands import approve
+from fedbucket.commands.results import results_in_words
+from fedbucket.commands.start_text import format_proposal
+from fedbucket.console import member as member_pages
+from fedbucket.consortium import overview
+from fedbucket.consortium.local_checks import LocalChecks
+from fedbucket.consortium.preparation import PreparedStudy
+from fedbucket.exchange.notices import FOLDED_ON_SHEET, SEVERITIES, Notice
+from fedbucket.report import page
+from fedbucket.report.bucket import read_bucket
+from fedbucket.report.reader import read_result
+from fedbucket.report.word import write_document
+from fedbucket.results.stored_notices import read_notices, store_notices
+from fedbucket.runs.folder import RunFolder
+from tests.console.visitor import COUNT, Visitor, finish
+from tests.support.member_folders import MemberFolders, run
+
+pytestmark = pytest.mark.lengthy
+
+LONG = "and so on " * 20
+NOTICES = [
+    Notice(code, f"Sentence {code} {LONG}ends.", f"Detail {code} <b> {LONG}ends.", f"Remedy {code}.", (f"fix({code})",))
+    for code in SEVERITIES
+]
+
+
+def flatten(text):
+    return " ".join(text.split())
+
+
+def read_page(source):
+    """Return the text of a page that no fold hides."""
+    unfolded = re.sub(r"(?s)<details.*?</details>", " ", source)
+    return html.unescape(re.sub(r"<[^>]+>", " ", unfolded))
+
+
+@pytest.fixture(scope="module")
+def grove(tmp_path_factory):
+    grove = MemberFolders(tmp_path_factory.mktemp("notices"))
+    finish(grove, table=COUNT, rounds=1)
+    return grove
+
+
+@pytest.fixture(scope="module")
+def outputs(grove):
+    settings, client = grove.start("next"), grove.file("alder")
+    summary, rounds = read_bucket(grove.bucket, "grove.first")
+    summary |= store_notices(NOTICES)
+    word = docx.Document(io.BytesIO(write_document(read_result(summary, rounds), "study")))
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (approve, member_pages):
+            patch.setattr(module, "run_local_checks", lambda *_: LocalChecks(None, "fits", notices=NOTICES))
+        shown = {
+            "approve": run("approve", client, "next").stdout,
+            "console": read_page(Visitor(client).get("review", "grove.next").text),
+            "sheet": read_page(client.with_name("approval-grove.next.html").read_text()),
+            "start": "\n".join(format_proposal("Proposed", PreparedStudy(settings, tuple(NOTICES), None))),
+            "run": results_in_words(RunFolder(grove.root), summary),
+            "report": read_page(page.render(summary, rounds)),
+            "word": "\n".join(paragraph.text for paragraph in word.paragraphs),
+        }
+    return {name: flatten(text) for name, text in shown.items()}
+
+
+@pytest.mark.parametrize("output", ["approve", "console", "start", "run", "report", "word"])
+def test_every_code_is_shown_whole(outputs, output):
+    assert [each.code for each in NOTICES if f"{each} {each.snippet[0]}" not in outputs[output]] == []
+
+
+def test_the_sheet_folds_only_the_details_that_have_a_reason(outputs):
+    sheet = outputs["sheet"]
+    assert [each.code for each in NOTICES if each.sentence not in sheet or each.remedy not in sheet] == []
+    assert {each.code for each in NOTICES if each.detail not in sheet} == set(FOLDED_ON_SHEET)
+
+
+def test_every_code_marks_its_study_in_both_overviews(grove, monkeypatch):
+    read_findings = overview.read_findings
+    monkeypatch.setattr(overview, "read_findings", lambda *given: replace(read_findings(*given), notices=NOTICES))
+    notes = [each.sentence.rstrip(".") for each in NOTICES if each.severity == "note"]
+    marks = [f"{len(NOTICES) - len(notes)} warnings", *notes]
+    for shown in (run("studies", grove.bucket.url).stdout, read_page(Visitor(grove.bucket.url).overview().text)):
+        assert [mark for mark in marks if mark not in flatten(shown)] == []
+
+
+def test_a_sound_study_has_no_notice(grove):
+    assert read_result(*read_bucket(grove.bucket, "grove.first")).notices == ()
+
+
+def test_stored_notices_keep_their_type_and_those_of_other_versions_their_text():
+    assert read_notices(store_notices(NOTICES)) == tuple(NOTICES)
+    other = {"model_warnings": ["Old."], "notices": [{"code": "unheard-of", "sentence": "New."}]}
+    assert [notice.line for notice in read_notices(other)] == ["warning: New.", "warning: Old."]

@@ -1,0 +1,50 @@
+"""An identifier that repeats is found by its name or by its values, and a measurement is not."""
+
+from hashlib import sha256
+
+import numpy as np
+import pytest
+
+from fedbucket.tables.repeats import find_repeats
+
+RANDOM = np.random.default_rng(0)
+ROWS = 1200
+GROUPED = np.arange(ROWS) // 4
+OWNERS = RANDOM.permutation(GROUPED)
+IDENTIFIERS = {
+    "id": OWNERS,
+    "mother_id": OWNERS,
+    "akte": OWNERS + 1000,
+    "who": GROUPED + 1,
+    "code": [f"K-{owner}" for owner in OWNERS],
+    "token": [sha256(bytes(int(owner))).hexdigest()[:16] for owner in OWNERS],
+    "bsn": RANDOM.integers(10**8, 10**9, ROWS)[OWNERS],
+}
+OTHERS = {
+    "visit_id": np.arange(ROWS),
+    "site_id": OWNERS % 6,
+    "age": np.sort(RANDOM.integers(18, 95, ROWS)),
+    "born": RANDOM.integers(1930, 2005, ROWS),
+    "grams": RANDOM.normal(3400, 500, ROWS).astype(int),
+    "days": RANDOM.integers(1, 365, ROWS),
+    "salary": RANDOM.integers(20, 200, ROWS) * 1000,
+    "bmi": RANDOM.normal(26, 4, ROWS).round(1),
+    "admitted": np.datetime64("2020-01-01") + OWNERS,
+    "diagnosis": [f"{'ACEIJK'[owner % 6]}{owner % 97:02}" for owner in OWNERS],
+}
+
+
+def write(folder, columns):
+    lines = [columns, *zip(*columns.values(), strict=True)]
+    (folder / "rows.csv").write_text("".join(",".join(map(str, line)) + "\n" for line in lines))
+    return folder / "rows.csv"
+
+
+def test_only_identifiers_are_reported(tmp_path):
+    assert dict(find_repeats(write(tmp_path, IDENTIFIERS | OTHERS), None)) == dict.fromkeys(IDENTIFIERS, 4)
+
+
+@pytest.mark.parametrize(("person", "expected"), [("patient_id", {"family": 2}), ("family", {})])
+def test_repeats_within_a_protected_person_do_not_count(tmp_path, person, expected):
+    columns = {"patient_id": GROUPED, "family": GROUPED // 2, "visit_number": np.arange(ROWS) % 4 + 1}
+    assert dict(find_repeats(write(tmp_path, columns), person)) == expected
