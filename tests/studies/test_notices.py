@@ -62,7 +62,7 @@ def outputs(grove):
             patch.setattr(module, "run_local_checks", lambda *_: LocalChecks(None, "fits", notices=NOTICES))
         shown = {
             "approve": run("approve", client, "next").stdout,
-            "console": read_page(Visitor(client).get("review", "grove.next").text),
+            "console": read_page(Visitor(client).post("review", "grove.next").text),
             "sheet": read_page(client.with_name("approval-grove.next.html").read_text()),
             "start": "\n".join(format_proposal("Proposed", PreparedStudy(settings, tuple(NOTICES), None))),
             "run": results_in_words(RunFolder(grove.root), summary),

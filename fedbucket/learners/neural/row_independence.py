@@ -122,7 +122,7 @@ def _trying() -> Iterator[Path]:
 
 
 def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | None:
-    """Return whether removing many early rows moves others between the splits; None if one split of it is empty.
+    """Return whether removing many early rows and the last moves others between the splits; None if one is empty.
 
     A single row can leave a cut such as "the first 80 %" where it is.
     """
@@ -131,7 +131,7 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
     train, held_out = whole
     if whole != again:
         return False
-    removed = {row for row in range(rows // 2) if row % 3}
+    removed = {row for row in range(rows // 2) if row % 3} | {rows - 1}
     fewer_train, fewer_held_out = _load(task, write, folder / "fewer" / source.name, removed)
     new = fewer_train - train
     if held_out and train and held_out != train:

@@ -78,5 +78,5 @@ def test_check_refuses_it_and_a_run_says_beside_its_epsilon_that_it_does_not_hol
     assert all(f"{line}\n" in checked.stdout for line in POSITIONAL_SPLIT.snippet)
     finished = run("run", "trial/federation.toml", "--simulate", "--no-baselines", "--set", "rounds=2")
     assert "δ = 1e-5, which does not hold" in text(finished)
-    summary = json.loads((tmp_path / "runs/trial/summary.json").read_text())
+    summary = json.loads((tmp_path / "runs/trial-rounds=2/summary.json").read_text())
     assert [notice["code"] for notice in summary["notices"]] == ["positional-split"]
