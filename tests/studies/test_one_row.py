@@ -217,7 +217,7 @@ def test_the_statement_names_what_can_move_a_row(inputs, holdout, condition):
 def test_no_category_is_held_out_as_a_whole(tmp_path):
     study = table_settings(table=schema({"ward": WARD}, holdout="inputs"))
     assert len(read_split(write_rows(tmp_path / "rows.csv", ORDINARY), study.table).training) == len(ORDINARY)
-    assert "no evaluation" in kind_of(study).describe().disclosures[0]
+    assert kind_of(study).describe().notices[-1].code == "no-evaluation"
 
 
 @pytest.mark.parametrize(("inputs", "is_warned"), [({"age": NUMERIC}, True), ({"age": NUMERIC, "ph": NUMERIC}, False)])
