@@ -14,6 +14,7 @@ from fedbucket.client.holdout_key import derive_holdout_key
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.studies import relay
 from fedbucket.commands import main
+from fedbucket.consortium.member_access import open_member
 from fedbucket.deployment.client_side import deployed, member_of
 from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import read_members
@@ -340,6 +341,10 @@ class TestApprovals:
         if what == "source":
             Path("copy.parquet").write_bytes(Path("cohort.parquet").read_bytes())
             network.edit("cohort.parquet", "copy.parquet")
+        elif what == "ledger" and network.uploads("births"):  # `offer` refuses that
+            budget = 'budget = { unit = "example", adjacency = "add-or-remove", epsilon = 9.0, delta = 1e-5 }'
+            network.edit("[tables.births]", f'[tables.births]\ndataset = "births"\n{budget}')
+            Ledger(open_member(Path("client.toml")).state, "births").open("example", "add-or-remove", bytes(32))
         elif what == "ledger":
             network.run("offer client.toml --table births --new-ledger --budget 9 --yes")
         else:
