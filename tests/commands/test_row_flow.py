@@ -56,7 +56,7 @@ def test_an_exact_regression_accounts_for_every_row_and_names_an_empty_site_only
     assert "no usable row" in invoke("check", "s/clients/young.toml")
     assert "rows with an input that is missing" in invoke("check", "s/clients/south.toml")
     printed = " ".join(invoke("run", "s/federation.toml", "--verbose").split())
-    assert "young: this site has no usable row" in caplog.text
+    assert "young: This site has no usable row" in caplog.text
     assert "missing or not valid (ill) 63" in printed
     assert "are left out (73 rows)" in printed
     flow = json.loads(Path("runs/s/summary.json").read_text(encoding="utf-8"))["row_flow"]

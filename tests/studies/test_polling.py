@@ -83,10 +83,10 @@ def test_a_running_client_sends_nothing_while_its_settings_are_invalid_and_then_
         if number == 0:
             file.write_text(settings + "mistake = 1\n")
             rows = tmp_path / "alder/rows.csv"
-            rows.write_text(rows.read_text().replace("smoker", "raucher"))
+            rows.write_text("Export of May\n" + rows.read_text())
             grove.step(2)
         elif number == 2:
-            file.write_text(settings + '[file.columns.smoker]\nname = "raucher"\n')
+            file.write_text(settings + "[file]\ntitle_lines = 1\n")
         elif number == 3:
             raise Enough
 

@@ -149,7 +149,7 @@ def test_overdispersed_counts_get_a_warning_unless_the_errors_are_robust(shape, 
         y=lambda v: random.poisson(v["years"] * random.gamma(shape, 3 / shape, len(v["y"]))) * 1.0,
     )
     notes = estimate(fit(unbounded("poisson", robust=robust), sites)).notes
-    assert notes[0].startswith("Warning: the counts are overdispersed") == warns
+    assert notes[0].startswith("Warning: The counts are overdispersed") == warns
 
 
 def with_sites(family, sites):

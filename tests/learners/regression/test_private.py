@@ -67,7 +67,7 @@ def test_intervals_contain_the_pooled_estimate_of_a_skewed_input_that_the_model_
 def test_the_same_measurement_finds_the_bias_of_version_1_whose_results_warn_of_it():
     table, rows = misfit("binomial", version=1)
     assert measure_coverage(table, [rows], NOISE, studies=8).by_term()["marker"] <= 0.5
-    assert estimate(fit(table, rows)).notes[0].startswith("Warning: this study uses the private method of version 1")
+    assert estimate(fit(table, rows)).notes[0].startswith("Warning: This study uses the private method of version 1")
 
 
 @pytest.mark.lengthy

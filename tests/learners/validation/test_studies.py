@@ -159,7 +159,7 @@ def test_a_consortium_validates_its_model_at_a_new_member_and_counts(tmp_path):
     for name in ("first-validation", "size"):
         grove.sweep("birch")
         for client in ("alder", "birch", "cedar"):
-            assert "Every member will see our own figures" in text(grove.approve(client, "--study", name))
+            assert "Results are per site" in text(grove.approve(client, "--study", name))
         grove.step(5)
         assert run("verify", "--parent", grove.bucket.url, "--study", name).exit_code == 0
     report = json.loads(run("report", grove.file("cedar"), "--study", "first-validation", "--json").stdout)
