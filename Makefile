@@ -28,7 +28,7 @@ SBOM = $(BIN)/python -W ignore::UserWarning -m cyclonedx_py requirements --outpu
 VERSION = -c 'import sys; print("%d.%d" % sys.version_info[:2])'
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long test-ci installation test-all fuzz soak conformance typed azurite requirements sbom lint site links breast-cancer loans cnn images lora-text pretrained clean help
+.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long installation test-all fuzz soak conformance typed azurite requirements sbom lint site links breast-cancer loans cnn images lora-text pretrained clean help
 
 demo: $(VENV)/examples  ## a network for handwritten digits at twenty small sites, with secure aggregation and differential privacy
 	@$(BIN)/python -m examples.demo
@@ -69,9 +69,6 @@ test: $(VENV)/dev azurite  ## the quick tests: run them before every commit
 # One more process than cores, because many of these tests wait for a server or a timeout.
 test-long: $(VENV)/dev azurite transformers  ## the longer tests: whole runs, emulated clouds, the browser, Hugging Face models
 	$(PYTEST) -n $$(($(WORKERS) + 1)) -m "lengthy and not slow"
-
-test-ci: $(VENV)/dev azurite transformers  ## the quick and the longer tests in one session, in which they share their set-up
-	$(PYTEST) -n $$(($(WORKERS) + 1)) -m "not slow"
 
 installation: $(VENV)/dev azurite  ## install each role from the wheel, and the package from the sdist and from git; run the image's steps
 	PIP_COMPILE=false $(BIN)/python -m pytest -q tests/installation

@@ -426,7 +426,8 @@ def test_the_digest_stays_what_it_was() -> None:
     assert federation().to_bytes() == (Path(__file__).parent / "federation.json").read_bytes()
 
 
-OTHERS: dict[str, Any] = {
+OTHERS = {
+    "trainer": "external",
     "name": "other",
     "rounds": 31,
     "round.quorum": 1,
