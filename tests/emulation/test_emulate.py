@@ -11,6 +11,7 @@ import pytest
 from fedbucket.deployment.sites import open_site
 from fedbucket.emulators import azure_tools
 from fedbucket.emulators.hosts.ports import free_port
+from fedbucket.emulators.local_cloud import LocalCloud
 from fedbucket.emulators.run_folder import EmulatedRun, claim_folder
 from fedbucket.exchange.errors import RunStopped, StoreError
 from fedbucket.exchange.public import read_settings
@@ -76,6 +77,13 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
     assert scored == pytest.approx(score_as_deployed(read_folder(settings), EmulatedRun(tmp_path / "runs/study")))
     assert " 0 bad" in must("verify", tmp_path / "runs/study")
     assert [path for path in scratch.rglob("*") if path.is_file()] == []
+
+
+def test_the_notices_of_a_study_are_shown_before_it_is_emulated(tmp_path):
+    create(tmp_path, "--epsilon", 50)
+    said = []
+    LocalCloud(read_folder(tmp_path / "loop/federation.toml"), "gcp", EmulatedRun(tmp_path / "run"), None, said.append)
+    assert "warning: ε = 50 is a weak guarantee." in said
 
 
 def test_an_earlier_run_is_kept_and_a_users_own_folder_is_left_alone(tmp_path):
