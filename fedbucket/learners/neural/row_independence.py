@@ -72,10 +72,11 @@ def refuse_rows_that_lean_on_others(task: Task, source: str) -> str | None:
     moved = _try_extracts(task, source)
     notice = _describe(task, source, moved)
     if moved == "values":
-        raise UnsupportedModel(f"{notice} For this round, nothing was charged")
+        raise UnsupportedModel(f"{str(notice).removesuffix('.')}; nothing was charged")
     if moved == "several":
         return f"one row of {source} gives several training examples, and ε holds for each by itself, not for the row"
-    return None if notice is None else f"{task.path}: {notice.sentence} {notice.detail} `fedbucket check` shows the fix"
+    remedy = "Hold rows out by their content: `fedbucket check` shows how"
+    return None if notice is None else f"{task.path}: {notice.sentence} {notice.detail} {remedy}"
 
 
 def _describe(task: Task, source: str, moved: Moved) -> Notice | None:
