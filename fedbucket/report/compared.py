@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field
 from statistics import fmean
 from typing import Any
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.report.facts import Run
 from fedbucket.report.recorded import Recorded, Spent, spent
 from fedbucket.results.comparison import metric_order
@@ -33,6 +34,7 @@ class Beside:
     gains: Mapping[str, Gain]
     spent: Spent | None
     errors: Mapping[str, float] = field(default_factory=dict)
+    notices: tuple[Notice, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,7 @@ class Compared:
                 "privacy": asdict(each.spent) if each.spent else None,
                 "privacy_statement": each.run.privacy.get("statement"),
                 "seconds": each.run.seconds,
+                "notices": [notice.to_json() for notice in each.notices],
             }
             for name, each in self.runs.items()
         }
@@ -88,7 +91,7 @@ def _beside(each: Recorded, first: Recorded) -> Beside:
     if not metrics:
         metrics = {name: estimate.value for name, estimate in each.result.estimates.items()}
         errors = {name: estimate.error for name, estimate in each.result.estimates.items()}
-    return Beside(run, metrics, gained_over, spent(each.summary["privacy"]), errors)
+    return Beside(run, metrics, gained_over, spent(each.summary["privacy"]), errors, each.result.notices)
 
 
 def _gains(each: Recorded, first: Recorded) -> Mapping[str, Gain]:
@@ -160,7 +163,7 @@ def _value(value: object) -> str:
 
 def notes(found: Compared) -> Sequence[str]:
     """Return the notes that qualify the table of results."""
-    lines = [f"{run_name}: {each.run.warning}" for run_name, each in found.runs.items() if each.run.warning]
+    lines = [f"{run_name}: {notice}" for run_name, each in found.runs.items() for notice in each.notices]
     lines += [
         f"{run_name}: has not finished"
         for run_name, each in found.runs.items()
