@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from fedbucket.exchange.errors import InvalidTensorFile, TaskError
 from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.notices import Notice, list_warning_texts
+from fedbucket.exchange.notices import Notice, list_warning_texts, without_repeats
 from fedbucket.exchange.settings import Category, Table
 from fedbucket.models.explanation import Explanation
 from fedbucket.models.frames import frame_blocks
@@ -44,7 +44,7 @@ class TableModel:
         predictor: computes the outputs of parsed rows.
         privacy: the privacy statement.
         is_fitted: whether any fitting round was completed. Otherwise the model refuses to predict.
-        notices: what to know before relying on it.
+        notices, warnings: what to know before relying on it, typed and as text. Each is completed from the other.
         evaluation: its noised metrics on the clients' held-out rows; None for a model without them.
         federation: the federation or study that its file names, if any.
         is_row_independent: whether no bit of a row's outputs depends on the rows that are scored with it.
@@ -57,10 +57,16 @@ class TableModel:
     predictor: Predictor
     privacy: str
     is_fitted: bool
-    notices: tuple[Notice, ...] = ()
+    warnings: tuple[str, ...] = ()
     evaluation: Any = None
     federation: str | None = field(default=None, kw_only=True)
+    notices: tuple[Notice, ...] = field(default=(), kw_only=True)
     is_row_independent: ClassVar[bool] = False
+
+    def __post_init__(self) -> None:
+        notices = without_repeats([*self.notices, *(Notice("recorded", text) for text in self.warnings)])
+        object.__setattr__(self, "notices", notices)
+        object.__setattr__(self, "warnings", tuple(list_warning_texts(notices)))
 
     def __repr__(self) -> str:
         return f"<fedbucket.TableModel: {self.table.model} {self.table.task} of {self.table.target!r}>"
@@ -105,11 +111,6 @@ class TableModel:
     def problem(self) -> str | None:
         """Why a fitted model is unusable, such as separation in a regression; None if it is usable."""
         return None
-
-    @property
-    def warnings(self) -> tuple[str, ...]:
-        """The texts of the notices that are more than notes."""
-        return tuple(list_warning_texts(self.notices))
 
     @property
     def results(self) -> dict[str, Any]:

@@ -8,7 +8,9 @@ from dataclasses import replace
 import docx
 import pytest
 
+from fedbucket import TableModel
 from fedbucket.commands import approve
+from fedbucket.commands.compare import in_words
 from fedbucket.commands.results import results_in_words
 from fedbucket.commands.start_text import format_proposal
 from fedbucket.console import member as member_pages
@@ -18,7 +20,9 @@ from fedbucket.consortium.preparation import PreparedStudy
 from fedbucket.exchange.notices import FOLDED_ON_SHEET, SEVERITIES, Notice
 from fedbucket.report import page
 from fedbucket.report.bucket import read_bucket
+from fedbucket.report.compared import compare
 from fedbucket.report.reader import read_result
+from fedbucket.report.recorded import Recorded
 from fedbucket.report.word import write_document
 from fedbucket.results.stored_notices import read_notices, store_notices
 from fedbucket.runs.folder import RunFolder
@@ -67,6 +71,7 @@ def outputs(grove):
             "start": "\n".join(format_proposal("Proposed", PreparedStudy(settings, tuple(NOTICES), None))),
             "run": results_in_words(RunFolder(grove.root), summary),
             "report": read_page(page.render(summary, rounds)),
+            "compare": in_words(compare(dict.fromkeys("ab", Recorded(summary, rounds, {})))),
             "word": "\n".join(paragraph.text for paragraph in word.paragraphs),
         }
     return {name: flatten(text) for name, text in shown.items()}
@@ -75,6 +80,16 @@ def outputs(grove):
 @pytest.mark.parametrize("output", ["approve", "console", "start", "run", "report", "word"])
 def test_every_code_is_shown_whole(outputs, output):
     assert [each.code for each in NOTICES if f"{each} {each.snippet[0]}" not in outputs[output]] == []
+
+
+def test_a_comparison_names_the_run_of_every_notice(outputs):
+    assert [each.code for each in NOTICES if f"b: {each}" not in outputs["compare"]] == []
+
+
+def test_a_table_model_takes_its_warnings_as_text_too():
+    model = TableModel(None, "none", True, warnings=("Old.",), notices=(Notice("unfinished", "New."),))
+    assert replace(model, is_fitted=False).warnings == ("New.", "Old.")
+    assert [notice.code for notice in model.notices] == ["unfinished", "recorded"]
 
 
 def test_the_sheet_folds_only_the_details_that_have_a_reason(outputs):

@@ -86,7 +86,9 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
     elif evaluation is not None and not evaluation.withheld and _holds_out_groups(table):
         notices += (_GROUPS_HELD_OUT,)
     is_fitted = model.fitted_rounds > 0
-    return AdditiveTableModel(model, file.privacy, is_fitted, notices if is_fitted else (), evaluation)
+    return AdditiveTableModel(
+        model, file.privacy, is_fitted, evaluation=evaluation, notices=notices if is_fitted else ()
+    )
 
 
 def _holds_out_groups(table: Table) -> bool:

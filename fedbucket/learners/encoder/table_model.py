@@ -85,7 +85,9 @@ def load_head(file: TableModelFile, source: str) -> EncoderTableModel:
     is_chance = "auc" in evaluation.metrics and evaluation.metrics["auc"].ends[0] <= 0.5
     notices = (NO_BETTER_THAN_CONSTANT,) * is_chance
     is_fitted = bool(file.state["model.fitted_rounds"][0] > 0)
-    return EncoderTableModel(Head.from_state(file.table, file.state), file.privacy, is_fitted, notices, evaluation)
+    return EncoderTableModel(
+        Head.from_state(file.table, file.state), file.privacy, is_fitted, evaluation=evaluation, notices=notices
+    )
 
 
 def _read_evaluation(state: State) -> Evaluation:

@@ -116,7 +116,7 @@ class RegressionTableModel(TableModel):
         if client not in self.predictor.design.sites:
             return self
         notices = [notice for notice in self.notices if notice != _MEAN_SITE]
-        return replace(self, predictor=replace(self.predictor, site=client), notices=tuple(notices))
+        return replace(self, predictor=replace(self.predictor, site=client), notices=tuple(notices), warnings=())
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
         """Return the predictions. A row that has no probabilities, for lack of a logarithm, gets an empty class."""
@@ -149,4 +149,4 @@ def load_regression(file: TableModelFile, source: str) -> RegressionTableModel:
         _LACKING_SITE: Withheld.NOT_ESTIMABLE in model.withheld,
     }
     notices = (*list_warnings(model), *(notice for notice, is_true in applies.items() if is_true))
-    return RegressionTableModel(model, file.privacy, model.fitted_rounds > 0, notices)
+    return RegressionTableModel(model, file.privacy, model.fitted_rounds > 0, notices=notices)

@@ -125,7 +125,7 @@ def load_trees(file: TableModelFile, source: str) -> TreesTableModel:
     except (LookupError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{source}: its evaluation is damaged: {error}") from error
     notices = _list_notices(model, evaluation) if is_fitted else ()
-    return TreesTableModel(model, file.privacy, is_fitted, notices, evaluation, state)
+    return TreesTableModel(model, file.privacy, is_fitted, evaluation=evaluation, state=state, notices=notices)
 
 
 def _read_evaluation(model: BoostedTrees, state: State) -> Evaluation:
