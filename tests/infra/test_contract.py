@@ -93,6 +93,7 @@ KEYS += [
         keys.KeptDecision(study),
         keys.Closed(study),
         keys.Uncharged(study),
+        keys.Fetched(study, 7),
         keys.MaskingKey(study),
         keys.SigningKey(study.partition(".")[0]),
         keys.Installed(study.partition(".")[0], 0),
