@@ -1,7 +1,8 @@
 """Whether a member can run a study: its task and its data. A person sees the result, and nothing is sent."""
 
+import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -13,14 +14,19 @@ from fedbucket.client.input_checks import check_data
 from fedbucket.client.studies.member import Member
 from fedbucket.client.studies.tasks import find_task, installed_here, list_task_files, read_installed
 from fedbucket.client.table_choice import find_table_name
+from fedbucket.consortium.member_access import is_deployed
 from fedbucket.deployment.sites import open_site
+from fedbucket.exchange import keys
 from fedbucket.exchange.errors import ConsentRefused, FedbucketError, StoreError
 from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table
 from fedbucket.exchange.statement import NOT_NOISED
+from fedbucket.exchange.weights.file import open_weights
+from fedbucket.exchange.weights.layout import layout_of
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.site import SiteAccess
 from fedbucket.operations.preflight import Outcome, Preflight, run_preflight
+from fedbucket.operations.start import first_model
 from fedbucket.operations.table_check import check_table, describe_counts
 from fedbucket.tables.file_section import place_headings
 from fedbucket.tables.fitness import assess
@@ -43,6 +49,7 @@ class LocalChecks:
         details: what else was found in the data. It has no noise, so it is not for the sheet.
         preflight: the outcome of trying the task on the data; None if the study trains no task.
         notices: the problems and the warnings, the problems first.
+        weights: how many weights a round trains, for the forecast of its noise; None if it is unknown here.
     """
 
     task_problem: str | None
@@ -50,6 +57,7 @@ class LocalChecks:
     details: list[str] = field(default_factory=list)
     preflight: Outcome | None = None
     notices: list[Notice] = field(default_factory=list)
+    weights: int | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the field `checks` of `approve --json`."""
@@ -65,7 +73,7 @@ class LocalChecks:
 def run_local_checks(member: Member, folder: Path, settings: FederationSettings) -> LocalChecks:
     """Run every check that precedes an approval; `folder` is that of the client.toml."""
     if settings.is_external:  # fedbucket sees neither the code nor the data
-        return LocalChecks(None, "unchecked")
+        return LocalChecks(None, "unchecked", weights=_count_proposed_weights(member, settings))
     task_path = None
     if not settings.uses_sums:
         with suppress(ConsentRefused):  # an approver's machine needs neither PyTorch nor the task
@@ -97,7 +105,24 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         details=[place_headings(detail, table) for detail in details],
         preflight=preflight.outcome if preflight else None,
         notices=[replace(notice, detail=place_headings(notice.detail, table)) for notice in notices],
+        weights=_count_task_weights(settings, task_path) if preflight and preflight.outcome == "passed" else None,
     )
+
+
+def _count_task_weights(settings: FederationSettings, task: Path | None) -> int | None:
+    if settings.guarantee is None:
+        return None
+    with redirect_stdout(sys.stderr):  # what a task prints would corrupt --json
+        return sum(tensor.count for tensor in layout_of(first_model(task, settings)).floating)
+
+
+def _count_proposed_weights(member: Member, settings: FederationSettings) -> int | None:
+    if settings.guarantee is None or is_deployed(member, settings.name):  # its approvers cannot read the parent bucket
+        return None
+    with suppress(FedbucketError):
+        initial = open_weights(member.open_parent(settings.name), str(keys.InitialModel(settings.name)))
+        return sum(tensor.count for tensor in initial.layout.floating)
+    return None
 
 
 def _check_task(member: Member, settings: FederationSettings) -> str | None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from fedbucket.client.privacy.noise_level import list_noise_warnings
 from fedbucket.client.studies.budgets import compute_total_epsilon
 from fedbucket.consortium.protection import list_weakenings
 from fedbucket.consortium.review import Review
@@ -23,9 +24,11 @@ _NOT_IN_FUNCTIONS = Notice(
 
 def list_review_notices(review: Review) -> tuple[Notice, ...]:
     """Return the notices of the study's settings, of this member's position, and of its data."""
+    weights = review.checks.weights if review.checks else None
     return without_repeats(
         [
             *list_study_notices(review.settings, total=review.total),
+            *(list_noise_warnings(review.settings, weights) if weights else ()),
             *warn_of_custom_code(review.settings),
             *([_NOT_IN_FUNCTIONS] if review.settings.is_external and review.is_deployed else []),
             *_list_table_notices(review),

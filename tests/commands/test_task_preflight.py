@@ -98,6 +98,11 @@ def test_a_numpy_task_must_change_its_weights(tmp_path, step, outcome):
     assert (grove.approve("alder", "--other-budget", "5").exit_code == 0) == (outcome == "passed")
 
 
+def test_a_review_warns_before_a_member_pays_for_a_model_that_the_noise_would_drown(tmp_path):
+    grove = propose(tmp_path, NUMPY_TASK.replace("zeros(2)", "zeros(5000)") + "STEP = 1\n", PER_CLIENT)
+    assert "Nothing will be learned" in text(grove.approve("alder", "--other-budget", "5"))
+
+
 def test_a_library_that_the_approver_lacks_is_reported_and_refuses_nothing(tmp_path):
     source = NUMPY_TASK.replace('    return {"w": weights', '    import only_in_the_function\n    return {"w": weights')
     grove = propose(tmp_path, source, PER_CLIENT)

@@ -127,6 +127,16 @@ def test_run_points_to_emulate(tmp_path):
 
 
 @pytest.mark.lengthy
+def test_a_member_is_warned_of_noise_that_would_drown_the_proposed_weights(tmp_path):
+    clients = ("alder", "cedar", "elm")
+    members = MemberFolders(tmp_path, clients)
+    create(tmp_path, "--epsilon", 4, initial={"w": np.zeros(10_000)})
+    sizes = [f"--set=client.{client}.examples=400" for client in clients]
+    must("start", "loop/federation.toml", "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *sizes)
+    assert "Nothing will be learned" in text(members.approve("alder", "--other-budget", 20))
+
+
+@pytest.mark.lengthy
 def test_a_consortium_approves_pays_for_and_finishes_such_a_study(tmp_path):
     clients = ("alder", "cedar", "elm")
     members = MemberFolders(tmp_path, clients)
