@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from fedbucket.commands.brief import describe_privacy, echo_lines
+from fedbucket.commands.brief import describe_privacy, echo_lines, format_notices
 from fedbucket.commands.results import results_in_words
 from fedbucket.commands.terminal import FILE, INIT, plain_errors
 from fedbucket.emulators.azure_tools import require_azure_tools
 from fedbucket.emulators.run_folder import EmulatedRun, claim_folder
 from fedbucket.exchange.endings import ending
 from fedbucket.exchange.statement import SCRATCH_LEDGERS
+from fedbucket.results.stored_notices import read_notices
 from fedbucket.runs.folder import read_folder
 
 if TYPE_CHECKING:
@@ -93,6 +94,7 @@ def _describe_end(local: "LocalCloud", run: EmulatedRun, summary: dict[str, Any]
         yield f"{settings.name}: {ending(summary['rounds'], summary['finished']['reason'])}"
         if summary["warning"]:
             yield f"warning: {summary['warning']}"
+        yield from format_notices(read_notices(summary))
         if settings.guarantee is not None:
             yield SCRATCH_LEDGERS
         yield f"  Model    {_format_path(run.model)}"

@@ -11,11 +11,14 @@ import pytest
 import fedbucket
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.noise_level import describe_site_noise
+from fedbucket.emulators.placement import Placement
+from fedbucket.emulators.preparation import prepare_run
 from fedbucket.exchange.errors import ConsentRefused, SettingsError
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import read_federation
 from fedbucket.exchange.settings.releases import parse_version, required_version
 from fedbucket.exchange.weights import layout
+from fedbucket.runs.folder import RunFolder, read_folder
 from fedbucket.scaffold.external import ExternalRequest, write_external_federation
 from tests.connection.federation import INITIAL, Federation, create, must, poll, shifted
 from tests.support.checkout import ROOT
@@ -87,6 +90,26 @@ def test_new_says_that_a_network_learns_nothing_at_three_sites(tmp_path):
     output = create(tmp_path, "--epsilon", 4, initial={"w": np.zeros(10_000), "running_var": np.ones(2)})
     assert "Nothing will be learned" in output
     assert "batch normalisation" in output
+
+
+def test_the_emulator_marks_excess_noise_as_a_warning(tmp_path):
+    create(tmp_path, "--epsilon", 4, initial={"w": np.zeros(10_000)})
+    placement, lines = Placement(read_folder(tmp_path / "loop/federation.toml"), "gcp"), []
+    prepare_run(placement, RunFolder(tmp_path / "run"), None, lines.append)
+    (line,) = [line for line in lines if "Nothing will be learned" in line]
+    assert line.startswith("warning: ")
+
+
+@pytest.mark.parametrize(
+    ("epsilon", "size", "warning"),
+    [(8, 10_000, "The training added almost only noise"), (8, 4, "The model is noisy"), (100, 4, "")],
+)
+def test_the_report_warns_if_the_noise_exceeds_every_update(tmp_path, epsilon, size, warning):
+    federation = Federation(tmp_path, "--epsilon", epsilon, "--no-secure-aggregation", initial={"w": np.zeros(size)})
+    federation.finish_round()
+    federation.finish_round()
+    output = must("report", federation.bucket.url, "--out", "report.html")
+    assert f"warning: {warning}" in output if warning else "Hiding one whole site" not in output
 
 
 @pytest.mark.parametrize("sites", [3, 10, 100])
