@@ -40,6 +40,8 @@ def explain_no_scoring(settings: FederationSettings) -> str | None:
     table = settings.table
     if not kind_of(settings).has_model or (table is not None and table.has_only_curves):
         return "This study has results, but no model to score with."
+    if settings.is_external:
+        return "This model needs your own code: download its weights, and open them with the safetensors library."
     if table is None or (settings.study is not None and settings.study.task_sha256):
         return "This model needs its task's code: download it, and open it with fedbucket.load(FILE, TASK)."
     if table.encoder is not None:

@@ -28,6 +28,9 @@ def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> 
     for path in (Path(run), Path("runs") / run):
         if any((path / part).exists() for part in holding):
             return path.resolve()
+        if (path / "environment.sh").is_file() and not (path / "buckets").exists():
+            remedy = f"while it runs, source {path / 'environment.sh'}, and give the bucket's URL or a client's file"
+            raise SettingsError(run, [f"`fedbucket emulate` saves this run only when it ends: {remedy}"])
     studies = sorted(path.parent for home in (Path(run), Path("runs") / run) for path in home.glob("*/summary.json"))
     if len(studies) == 1:  # `fedbucket statistics` keeps each of its studies in a folder of the federation's
         return run_path(str(studies[0]), holding)

@@ -26,7 +26,10 @@ from fedbucket.runs.client_buckets import find_federation, open_federation
 from fedbucket.runs.folder import RunFolder
 from fedbucket.runs.lookup import parent_bucket, require_newest_model, run_path
 
-_CUSTOM_TASK = 'is not a model of the built-in task "table". Load its PyTorch module with fedbucket.load(FILE, TASK)'
+_CUSTOM_TASK = (
+    'is not a model of the built-in task "table". Load its PyTorch module with fedbucket.load(FILE, TASK), or the '
+    "weights of your own training loop with the safetensors library"
+)
 
 
 def find_table_model(place: str, federation: str | None = None, settings: Path | None = None) -> TableModel:

@@ -46,6 +46,7 @@ def test_a_rejection_has_its_line_and_an_early_stop_keeps_the_uploads(tmp_path, 
         emulator.wait_for("round 1/2: upload of north rejected, not-safetensors")
         second = run("emulate", tmp_path / "loop/federation.toml", "--out", tmp_path / "runs/loop")
         assert "another process" in second.stderr
+        assert "only when it ends" in " ".join(run("status", tmp_path / "runs/loop").stderr.split())
         assert emulator.stop(signal.SIGTERM) == 130
     assert "north rejected" in must("status", tmp_path / "runs/loop")
 

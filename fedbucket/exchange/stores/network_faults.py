@@ -32,7 +32,10 @@ _CERTIFICATE = (
     "AWS_CA_BUNDLE to a file that includes its root certificate. Otherwise check the endpoint and this machine's clock"
 )
 _NAME = "the host name was not found in DNS: check the bucket's URL, and set HTTPS_PROXY if your network needs a proxy"
-_NO_ROUTE = "no connection was accepted: check the endpoint and the firewall, or set HTTPS_PROXY if you need a proxy"
+_NO_ROUTE = (
+    "no connection was accepted: check that your own server or emulator is running, check the endpoint and the "
+    "firewall, or set HTTPS_PROXY if you need a proxy"
+)
 
 
 def explain_network_fault(error: BaseException, status: int, code: str) -> str | None:
