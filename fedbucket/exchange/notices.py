@@ -63,6 +63,7 @@ WarningCode = Literal[
     "narrow-intervals",
     "training-overlap",
     "not-converged",
+    "lost-state",
     "no-better-than-constant",
     "imprecise-evaluation",
     "withheld",

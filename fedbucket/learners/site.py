@@ -92,6 +92,10 @@ class Site(ABC, Generic[Model]):
         """Return how the encoding of one row depends on other rows, which would break the guarantee; None if not."""
         return None
 
+    def list_model_notices(self) -> list[Notice]:
+        """Return the notes of `check` on how privacy may spoil the model. They depend on no row's values."""
+        return []
+
     def count_unusable_held_out(self) -> int:
         """Return how many held-out rows have an input that the evaluation cannot use."""
         return 0

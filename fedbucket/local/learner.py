@@ -108,6 +108,10 @@ class LocalSites:
         """Return how the task of `client` lets one row affect others."""
         return self._site(client).find_row_dependence()
 
+    def model_notices(self, client: str) -> list[Notice]:
+        """Return how privacy may spoil the model of the task of `client`."""
+        return self._site(client).list_model_notices()
+
     def gradient_norms(self, client: str, round_: int, most: int) -> list[float]:
         """Return the gradient norms of at most `most` training examples of `client`, at global model `round_`."""
         try:

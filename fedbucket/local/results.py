@@ -80,7 +80,7 @@ def write_results(
         summary |= count_local_rows(federation, run, finished.round)
     if ending.learned and not settings.uses_sums:
         summary |= measure_gradients(pool, settings, finished.round) | {"near_constant": is_near_constant(summary)}
-    summary |= _check_guarantee(federation, pool)
+    summary |= _check_tasks(federation, pool)
     if (best := find(run.parent, str(keys.Best(settings.name)), Best)) is not None:
         run.best_model.write_bytes(run.parent.read(best.model, limit=ANY_SIZE))
         summary["best"] = best.model_dump(include={"round", "metric", "value"}) | {"file": run.best_model.name}
@@ -103,14 +103,16 @@ def write_report(run: RunFolder) -> None:
     run.report.write_text(page.render(summary, read_rounds(run.rounds)), encoding="utf-8")
 
 
-def _check_guarantee(federation: FederationFolder, pool: Executor) -> dict[str, Any]:
-    """Return the notices of custom tasks that void the ε of one example. Each is tried at its largest client."""
+def _check_tasks(federation: FederationFolder, pool: Executor) -> dict[str, Any]:
+    """Return the notices of custom tasks that void an example's ε or spoil the model, from their largest clients."""
     settings = federation.settings
     if settings.uses_sums or settings.guarantee is None or settings.guarantee.unit != "example":
         return {}
     by_size = sorted(settings.roster, key=lambda client: settings.declared(client).examples)
     by_task = {consent.agreed(federation.clients[client], settings.name).task: client for client in by_size}
-    found = (pool.call("row_dependence", client) for task, client in by_task.items() if task not in BUILT_IN)
+    clients = [client for task, client in by_task.items() if task not in BUILT_IN]
+    found = [pool.call("row_dependence", client) for client in clients]
+    found += [notice for client in clients for notice in pool.call("model_notices", client)]
     notices = without_repeats(filter(None, found))
     return store_notices(notices) if notices else {}
 

@@ -110,7 +110,11 @@ def _check_and_time(site: Site[Any]) -> Preflight:
         if seconds > deadline:
             notes = [*notes, f"a round may take longer than round.deadline, {duration(deadline)}: agree on a later one"]
         notes = [*notes, *estimate.notes]
-    notices = tuple(Notice("task-remark", "The trial of the task has a remark.", sentence(note)) for note in notes)
+    warnings = {notice.sentence: notice for notice in site.list_model_notices()} if notes else {}
+    notices = tuple(
+        warnings.get(text) or Notice("task-remark", "The trial of the task has a remark.", text)
+        for text in map(sentence, notes)
+    )
     return Preflight("passed", notes, seconds, total, notices)
 
 

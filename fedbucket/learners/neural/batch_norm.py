@@ -69,6 +69,11 @@ def apply_recorded_conversion(model: nn.Module, arrays: Mapping[str, NDArray[Any
         _convert(layer, int(groups))
 
 
+def lacks_statistics(layer: nn.Module) -> bool:
+    """Return whether a layer of a private model is a batch normalisation that is converted, or was never trained."""
+    return hasattr(layer, GROUPS) or (is_batch_norm(layer) and _is_untrained(layer))
+
+
 def _find_untreated(model: nn.Module) -> dict[str, Any]:
     start_training(model, private=True)
     return {name: layer for name, layer in model.named_modules() if uses_batch_statistics(layer)}
@@ -81,6 +86,12 @@ def _needs_groups(layer: Any, choice: BatchNormChoice) -> bool:
         return choice == "group"
     if isinstance(layer, nn.BatchNorm1d) and layer.num_features < _FEWEST_FEATURES:
         return False
+    return _is_untrained(layer)
+
+
+def _is_untrained(layer: Any) -> bool:
+    if layer.running_var is None:
+        return True
     return bool(max(layer.running_mean.abs().max(), (layer.running_var - 1).abs().max()) < _UNTRAINED)
 
 

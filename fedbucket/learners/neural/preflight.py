@@ -43,6 +43,7 @@ from fedbucket.learners.neural.state_checks import (
     depends_on_order,
     find_changed_buffers,
     note_changed_buffers,
+    note_unscaled_inputs,
 )
 from fedbucket.learners.neural.structures import describe_layout, list_tensors, to_device, ungroup_rows
 from fedbucket.learners.neural.synthetic_checks import COMPARES_ROWS, check_synthetic_rows, check_training_step
@@ -62,6 +63,13 @@ def check_task(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
     """Return notes on a task, or raise TaskError. Of `dataset`, only the shapes of a row are used."""
     check_order(task, dataset, settings, device)
     return list(_check_shapes(_Trial.of(task, dataset, settings, device)))
+
+
+def check_lost_state(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> list[str]:
+    """Return those notes of `check_task` that name statistics which a private model cannot learn."""
+    trial = _Trial.of(task, dataset, settings, device)
+    module, own = build_trial_model(task, settings, device)
+    return _note_lost_state(trial, GeneralPath(module, task.loss, own.load_base))
 
 
 def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> None:
@@ -171,8 +179,7 @@ def _check_shapes(trial: _Trial) -> tuple[str, ...]:
     general = GeneralPath(module, task.loss, own.load_base)
     notes = [*check_training_step(task, module), *list_keras_notes(module)]
     if guarantee is not None:
-        with task.blamed("training"):
-            notes += note_changed_buffers(find_changed_buffers(general, vary_synthetic_rows(trial.like)))
+        notes += _note_lost_state(trial, general)
     row = Batch(ungroup_rows(trial.like[0]), ungroup_rows(trial.like[1]), 1)
     is_per_example = guarantee is not None and guarantee.unit == "example"
     if is_per_example and trial.device != "mps":
@@ -183,6 +190,12 @@ def _check_shapes(trial: _Trial) -> tuple[str, ...]:
         # Among the several rows of one example, a loss may compare rows and weigh classes.
         check_synthetic_rows(task, module, row, per_example=is_per_example and is_single_row(row))
     return tuple(notes)
+
+
+def _note_lost_state(trial: _Trial, general: GeneralPath) -> list[str]:
+    with trial.task.blamed("training"):
+        changed = find_changed_buffers(general, vary_synthetic_rows(trial.like))
+        return [*note_changed_buffers(changed), *note_unscaled_inputs(general, trial.like)]
 
 
 def _raise_programming_error(error: BaseException | None) -> None:

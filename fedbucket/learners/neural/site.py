@@ -26,6 +26,7 @@ from fedbucket.learners.neural.gradient_norms import measure_gradient_norms
 from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.model_building import bind_base
 from fedbucket.learners.neural.personalization import find_persons, personalize_module
+from fedbucket.learners.neural.preflight import check_lost_state
 from fedbucket.learners.neural.round_time import RoundTimer
 from fedbucket.learners.neural.row_independence import (
     POSITIONAL_SPLIT,
@@ -38,7 +39,7 @@ from fedbucket.learners.personalization import Personalized
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.results.scores import ConstantScores, Scores
 from fedbucket.tables.fitness import refuse_unfit
-from fedbucket.wording import series
+from fedbucket.wording import sentence, series
 
 if TYPE_CHECKING:
     from fedbucket.learners.neural.kind import NeuralKind
@@ -102,6 +103,15 @@ class NeuralSite(Site[Module]):
         notice, guarantee = find_dependence(self._task, self.source), self.settings.guarantee
         protects_examples = guarantee is not None and guarantee.unit == "example"
         return notice if protects_examples or notice != POSITIONAL_SPLIT else None
+
+    def list_model_notices(self) -> list[Notice]:
+        if self.settings.guarantee is None or self.schema is not None or self._task.trains_itself:
+            return []
+        try:
+            notes = check_lost_state(self._task, self._training_rows(), self.settings, self._device)
+        except TaskError:  # such as a table without rows, which `check` has judged
+            return []
+        return [Notice("lost-state", sentence(note)) for note in notes]
 
     def open_model(self, data: bytes) -> Module:
         module = self._kind.open_module()

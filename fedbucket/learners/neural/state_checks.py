@@ -2,6 +2,7 @@
 
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -9,6 +10,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from fedbucket.exchange.visible import visible
+from fedbucket.learners.neural.batch_norm import lacks_statistics
 from fedbucket.learners.neural.derived_buffers import list_derived_buffers
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
@@ -73,6 +75,32 @@ def note_changed_buffers(names: set[str]) -> Iterator[str]:
             f"training changes buffers that keep their initial values under differential privacy: "
             f"{visible(', '.join(sorted(names)))}. If the model reads them, its predictions may be wrong: make them "
             "trained weights or public constants, or compute them in a parametrisation (torch.nn.utils.parametrize)"
+        )
+
+
+def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
+    """Yield a warning if the model leaves the scaling of its input columns to batch normalisation."""
+    layers = {name: layer for name, layer in general.model.named_modules() if lacks_statistics(layer)}
+    if not layers or not all(each.requires_grad for each in general.model.parameters()):
+        return  # the outputs of a frozen base would pass for inputs
+    names: set[str] = set()
+
+    def record(name: str, _: Module, args: tuple[Tensor, ...]) -> None:
+        if args and args[0].ndim == 2 and torch.is_grad_enabled() and not args[0].requires_grad:
+            names.add(name)
+
+    def trace(inputs: Any, _: Any) -> None:
+        for name, layer in layers.items():
+            layer.register_forward_pre_hook(partial(record, name))  # `general.run` removes it
+        call_model(general.model, inputs)
+
+    with keep_generators(), torch.enable_grad(), warnings.catch_warnings(action="ignore"):
+        general.run(trace, row, _KEY)
+    for name in sorted(names):
+        yield (
+            f"batch normalisation of the inputs (layer {name!r}) cannot learn the columns' scales under differential "
+            "privacy, so the model may be much worse. Unless --init gives it trained statistics, remove the layer and "
+            "scale each column by public constants in data()"
         )
 
 

@@ -181,6 +181,51 @@ def test_the_preflight_names_the_buffers_whose_changes_are_lost(privacy):
     assert ("privacy: 1.centre." in notes) == (privacy != "none")
 
 
+@pytest.mark.parametrize(
+    ("position", "privacy", "choice", "variance", "warns"),
+    [
+        (0, "example", "auto", 1, True),
+        (0, "example", "stored", 1, True),
+        (0, "example", "auto", 2, False),
+        (1, "example", "auto", 1, False),
+        (0, "none", "auto", 1, False),
+    ],
+)
+def test_the_preflight_warns_of_inputs_that_stay_unscaled(position, privacy, choice, variance, warns):
+    def model():
+        layer = nn.BatchNorm1d(4)
+        layer.running_var.fill_(variance)
+        return nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2)).insert(position, layer)
+
+    task, settings = make_task(model=model, data=lambda *_: TensorDataset(X, Y)), study(privacy, batch_norm=choice)
+    assert ("normalisation of the inputs" in str(trainer(task, settings).look(settings))) == warns
+
+
+COUNTING_MODEL = """
+
+class Counting(torch.nn.Linear):
+    def forward(self, x):
+        self.calls += self.training
+        return super().forward(x)
+
+def model():
+    layer = Counting(8, 2)
+    layer.register_buffer("calls", torch.zeros(()))
+    return layer
+"""
+
+
+@pytest.mark.lengthy
+def test_a_lost_buffer_is_a_warning_in_the_summary_and_the_report(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    CliRunner().invoke(main, ["new", "study", "--epsilon", "4"])
+    task = tmp_path / "study/task.py"
+    task.write_text(task.read_text() + COUNTING_MODEL)
+    run = fedbucket.run("study", changes={"rounds": 1}, simulate=True, baselines=False, quiet=True)
+    assert "privacy: calls." in run.summary["model_warnings"][0]
+    assert "privacy: calls." in (tmp_path / run.place / "report.html").read_text()
+
+
 MODEL = """
 
 def model():
