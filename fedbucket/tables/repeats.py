@@ -10,11 +10,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
+from numpy.typing import NDArray
+
 from fedbucket.tables.cells import is_absent, names_somebody
 from fedbucket.tables.normalising import level_key
 from fedbucket.tables.persons import are_measurements, names_person
 from fedbucket.tables.raw import RawColumn
-from fedbucket.tables.sources import Source, declaration_of, locate_columns, read_names, read_raw
+from fedbucket.tables.sources import RawBlock, Source, declaration_of, locate_columns, read_names, read_raw
 
 _RELATIVES = re.compile(
     r"(?i)(mother|father|parent|child|baby|family|household|hh|case|fall)[\W_]*(id|no|nr|num|code)?"
@@ -28,6 +31,9 @@ _DATE = re.compile(r"(?i)(19|20)\d\d-?(0\d|1[0-2]|w\d\d)(-?[0-3]\d)?|\d\d?-?([a-
 _SAMPLE = 1000  # distinct values, by which their form is judged
 _MANY = 30  # distinct values, from which a column is no plain category
 _MOST = 0.9  # the share of values that must have one form
+_ATTRIBUTES = 50  # leading columns, among which a person's fixed attributes are sought
+
+Codes = NDArray[np.integer]  # a column of the first block, with a number for each distinct value
 
 
 class Repeat(NamedTuple):
@@ -54,7 +60,12 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     unit = own_names.get(person or "")
     unique = [name for name, places in locate_columns(names, names, source.declared).items() if len(places) == 1]
     others = [name for name in unique if name != unit and (name not in own_names.values() or _is_named(name))]
-    columns = _read_candidates(source, others, unit)
+    leading = unique[:_ATTRIBUTES]
+    first = next(read_raw(source, list(dict.fromkeys([*leading, *others]))), None) if others else None
+    if first is None:
+        return []
+    columns = _read_candidates(source, first, others, unit)
+    attributes = [first.columns[name].distinct()[1] for name in leading] if columns and unit is None else []
     units = columns.pop(unit or "", None)
     repeats = []
     for name, cells in columns.items():
@@ -63,7 +74,7 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
         if units is not None and 2 * counts["1"] > len(set(units)):  # it numbers each person's visits
             continue
         most = max(counts.values(), default=0)
-        if most > 1 and _are_identifiers(name, counts, by_unit):
+        if most > 1 and _are_identifiers(name, counts, by_unit, attributes):
             repeats.append(Repeat(name, most))
     return repeats
 
@@ -72,11 +83,8 @@ def _is_named(column: str) -> bool:
     return names_person(column) or names_somebody(column) or _RELATIVES.fullmatch(column) is not None
 
 
-def _read_candidates(source: Source, names: Sequence[str], unit: str | None) -> dict[str, list[str]]:
+def _read_candidates(source: Source, first: RawBlock, names: Sequence[str], unit: str | None) -> dict[str, list[str]]:
     """Return the cells of `unit`, and of the columns that their first block does not rule out. Missing ones are ""."""
-    first = next(read_raw(source, names), None) if names else None
-    if first is None:
-        return {}
     candidates = [name for name in names if _may_identify(name, _list_keys(first.columns[name], source))]
     if not candidates:
         return {}
@@ -102,7 +110,7 @@ def _may_identify(name: str, cells: Sequence[str]) -> bool:
     return _is_named(name) or (is_spread and has_codes)
 
 
-def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str]) -> bool:
+def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
     if names_person(name) and len(counts) > 2:
         return True
     if len(counts) < _MANY and len(counts) ** 2 < counts.total():
@@ -113,27 +121,59 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str]) -> b
     if _are_mostly(sample, _DATE.fullmatch):
         return False
     if all(text.isdecimal() and len(text) < 30 for text in counts):
-        return _are_serial_numbers(counts, cells)
+        return _are_serial_numbers(counts, cells, attributes)
     prefixes = {re.sub(r"\d+", "", text) for text in sample}  # diagnosis codes have many
-    return _are_mostly(sample, _TOKEN.fullmatch) or (len(prefixes) <= 2 and _are_mostly(sample, _CODE.fullmatch))
+    is_series = len(prefixes) <= (4 if _repeat_evenly(counts) else 2)
+    return _are_mostly(sample, _TOKEN.fullmatch) or (is_series and _are_mostly(sample, _CODE.fullmatch))
 
 
 def _are_mostly(texts: Sequence[str], has_form: Callable[[str], object]) -> bool:
     return sum(bool(has_form(text)) for text in texts) >= _MOST * len(texts)
 
 
-def _are_serial_numbers(counts: Counter[str], cells: Sequence[str]) -> bool:
+def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
     """Return whether whole numbers look assigned. Ages, years and amounts repeat too, and must not."""
     numbers = sorted(map(int, counts))
     low, high = numbers[0], numbers[-1]
     if (low >= 1850 and high <= 2100) or 2 * sum(number % 10 == 0 for number in numbers) > len(numbers):
         return False
+    if len(counts) >= _MANY and _fix_an_attribute(cells, attributes):
+        return True
     is_consecutive = len(numbers) >= _MOST * (high - low + 1)
     runs = 1 + sum(before != after for before, after in pairwise(filter(None, cells)))
     is_grouped = len(counts) >= _MOST * runs
-    is_balanced = len(set(counts.values())) == 1
+    is_balanced = len(set(counts.values())) == 1 or _repeat_evenly(counts)
     if is_consecutive:
         return low >= 1000 or (low <= 1 and (is_grouped or is_balanced))
     repeats_often = len(counts) <= _MOST * counts.total()
-    is_sparse = high - low > 20 * counts.total()  # so that values would rarely repeat by chance
-    return repeats_often and (is_sparse or (is_grouped and low >= 1000))
+    is_sparse = high - low > max(20 * counts.total(), 10_000)  # so that values would rarely repeat by chance
+    return repeats_often and (is_sparse or _repeat_evenly(counts) or (is_grouped and low >= 1000))
+
+
+def _repeat_evenly(counts: Counter[str]) -> bool:
+    """Return whether the values repeat about equally often, as with planned visits.
+
+    Repeats that arise by chance have a variance of about their mean, or more.
+    """
+    repeats = np.array(list(counts.values())) - 1
+    return bool(repeats.sum() >= _MANY and repeats.var() < repeats.mean() / 4)
+
+
+def _fix_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
+    """Return whether rows with the same whole number always agree in another column, as a person's do in their sex.
+
+    That column must often return to earlier values as the number grows, unlike an age group or a converted unit.
+    """
+    if not attributes:
+        return False
+    numbered = sorted((int(cell), row) for row, cell in enumerate(cells[: len(attributes[0])]) if cell)
+    order = [row for _, row in numbered]
+    is_repeat = np.array([before == after for (before, _), (after, _) in pairwise(numbered)], dtype=bool)
+    if is_repeat.sum() < _MANY:
+        return False
+    for codes in attributes:
+        values = codes[order]
+        changes = values[1:] != values[:-1]
+        if not changes[is_repeat].any() and changes.sum() - len(np.unique(values)) >= (~is_repeat).sum() / 4:
+            return True
+    return False

@@ -48,3 +48,22 @@ def test_only_identifiers_are_reported(tmp_path):
 def test_repeats_within_a_protected_person_do_not_count(tmp_path, person, expected):
     columns = {"patient_id": GROUPED, "family": GROUPED // 2, "visit_number": np.arange(ROWS) % 4 + 1}
     assert dict(find_repeats(write(tmp_path, columns), person)) == expected
+
+
+@pytest.mark.parametrize("form", ["{number}", "{letter}{number}"])
+def test_identifiers_with_gaps_and_a_few_missed_visits_are_found_in_any_order(tmp_path, form):
+    cells = [form.format(letter="XYZ"[owner % 3], number=3 * owner) for owner in OWNERS[50:]]
+    assert dict(find_repeats(write(tmp_path, {"walnut": cells, "weight": OTHERS["bmi"][50:]}), None)) == {"walnut": 4}
+
+
+def test_a_fixed_attribute_marks_an_identifier_and_a_derived_column_does_not(tmp_path):
+    random = np.random.default_rng(1)
+    owners, ages = random.integers(1, 400, ROWS), random.integers(18, 95, ROWS)
+    columns = {"walnut": owners, "sex": random.integers(0, 2, 400)[owners], "age": ages, "decade": ages // 10}
+    found = find_repeats(write(tmp_path, columns | {"months": 12 * ages}), None, agreed=["sex"])
+    assert [repeat.column for repeat in found] == ["walnut"]
+
+
+def test_a_measurement_from_a_coarser_unit_is_no_identifier(tmp_path):
+    ounces = np.random.default_rng(1).normal(105, 30, 150).round()
+    assert find_repeats(write(tmp_path, {"grams": (28.35 * ounces).astype(int), "ounces": ounces}), None) == []
