@@ -456,6 +456,17 @@ class TestLedgers:
         noted = {each["dataset"]: each["studies_without_dp"] for each in budgets}
         assert noted == {"data": [], "births": ["one.births"]}
 
+    def test_join_sets_the_limit_if_masks_fail_and_a_later_join_keeps_it(self, network):
+        flag = "--max-epsilon-if-masks-fail"
+        for options, status, limit in [
+            (f"{flag} 6.5", 0, 6.5),
+            ("", 0, 6.5),
+            (f"{flag} 0", 2, 6.5),
+            (f"{flag} 5", 0, 5),
+        ]:
+            network.run(f"join one.invitation.json {options}", status)
+            assert network.member().membership("one.births").max_epsilon_if_masks_fail == limit
+
     def test_min_rows_holds_for_a_named_table(self, network):
         network.run("join one.invitation.json --min-rows 200")
         network.offer()
