@@ -11,7 +11,7 @@ import re
 import shutil
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
@@ -36,6 +36,7 @@ _NUMBER = re.compile(rb"[-+]?\d+(?:\.\d+)?(?:[eE][-+]?\d+)?")
 
 _MOST_ROWS = 20_000  # of a second extract, for a task that holds out the rows beyond a fixed position
 _FEWEST_FILES = 20  # of one type, from which a folder has one file per example
+_WARNED_FORMATS = (".npy", ".parquet")  # 0.3.0 started studies on these untried, so their rounds only warn
 
 POSITIONAL_SPLIT = Notice(
     "positional-split",
@@ -67,10 +68,12 @@ def refuse_rows_that_lean_on_others(task: Task, source: str) -> str | None:
     """Return what a round logs about dependent rows. A split by position stops no round: a study may have started.
 
     Raises:
-        UnsupportedModel: one row changes the values of others.
+        UnsupportedModel: one row changes the values of others, in a text or `.npz` table.
     """
     moved = _try_extracts(task, source)
     notice = _describe(task, source, moved)
+    if moved == "values" and Path(source).suffix in _WARNED_FORMATS:
+        return str(notice)
     if moved == "values":
         raise UnsupportedModel(f"{str(notice).removesuffix('.')}; nothing was charged")
     if moved == "several":
@@ -188,6 +191,10 @@ def _extracts(source: Path, size: int = _ROWS) -> tuple[Extract, NDArray[np.int6
     """Return what writes an extract of a table, and its rows, the most extreme first; raises ValueError for others."""
     if source.suffix == ".npz":
         return _of_arrays(source, size)
+    if source.suffix == ".npy":
+        return _of_array(source, size)
+    if source.suffix == ".parquet":
+        return _of_parquet(source, size)
     with source.open("rb") as file:
         head = file.read(_HEAD)
     found = head.splitlines(keepends=True)
@@ -216,24 +223,36 @@ def _of_arrays(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
         less = {name: np.delete(array, list(without), axis=0) for name, array in rows.items()}
         np.savez(path, **{**arrays, **less})
 
-    flat = [array.reshape(len(array), -1) for array in rows.values() if np.issubdtype(array.dtype, np.number)]
-    return write, _extreme_first(np.concatenate(flat, axis=1).astype(np.float64))
+    return write, _order_rows(list(rows.values()), min(longest, size))
+
+
+def _of_array(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
+    array = np.load(source, mmap_mode="r")[:size]
+
+    def write(path: Path, without: Collection[int]) -> None:
+        np.save(path, np.delete(array, list(without), axis=0))
+
+    return write, _order_rows([array], len(array))
+
+
+def _order_rows(arrays: Sequence[NDArray[Any]], rows: int) -> NDArray[np.int64]:
+    """Return the rows of equally long arrays, the most extreme first. The larger extract needs no order."""
+    flat = [array.reshape(rows, -1) for array in arrays if array.dtype.kind in "iuf"]
+    if not flat or rows > _ROWS:
+        return np.arange(rows)
+    table = np.concatenate(flat, axis=1).astype(np.float64)
+    return _extreme_first(table[:, ~np.isnan(table).all(axis=0)])
 
 
 def _open_rows(source: Path, size: int) -> tuple[Extract, int]:
     """Return what writes an extract of any known format, and its number of rows."""
     if source.is_dir():
         return _of_folder(source)
-    if source.suffix == ".npy":
-        array = np.load(source, mmap_mode="r")[:size]
-        return (lambda path, without: np.save(path, np.delete(array, list(without), axis=0))), len(array)
-    if source.suffix == ".parquet":
-        return _of_parquet(source, size)
     write, order = _extracts(source, size)
     return write, len(order)
 
 
-def _of_parquet(source: Path, size: int) -> tuple[Extract, int]:
+def _of_parquet(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
     import pyarrow.parquet  # optional, but the task has read this file
 
     with pyarrow.parquet.ParquetFile(source) as file:
@@ -242,7 +261,9 @@ def _of_parquet(source: Path, size: int) -> tuple[Extract, int]:
     def write(path: Path, without: Collection[int]) -> None:
         pyarrow.parquet.write_table(table.filter([row not in without for row in range(len(table))]), path)
 
-    return write, len(table)
+    is_integer, is_floating = pyarrow.types.is_integer, pyarrow.types.is_floating
+    numbers = [column.to_numpy() for column in table.columns if is_integer(column.type) or is_floating(column.type)]
+    return write, _order_rows(numbers, len(table))
 
 
 def _of_folder(source: Path) -> tuple[Extract, int]:

@@ -3,6 +3,8 @@
 import json
 from textwrap import indent
 
+import numpy as np
+import pandas as pd
 import pytest
 
 from fedbucket.learners.neural.row_independence import (
@@ -64,6 +66,32 @@ def test_a_folder_with_one_file_per_example_is_tried(tmp_path, rule, expected):
     for row in range(50):
         (tmp_path / f"files/{row}.txt").write_text(str(row))
     assert find_dependence(task, str(tmp_path / "files")) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "reader"), [("rows.npy", "numpy.load(path)"), ("rows.parquet", "pandas.read_parquet(path).x")]
+)
+@pytest.mark.parametrize(
+    ("rule", "code"),
+    [
+        (CUT, "positional-split"),
+        (SHUFFLED, "positional-split"),
+        (f"{SHUFFLED}\nrows = numpy.array(rows) - numpy.mean(rows)", "dependent-rows"),
+        (f"rows = numpy.array(rows) / max(rows)\n{CUT}", "dependent-rows"),
+        (FIXED, None),
+    ],
+)
+def test_arrays_and_parquet_are_tried_and_a_round_only_warns(tmp_path, name, reader, rule, code):
+    values = np.random.default_rng(0).normal(size=300)
+    np.save(tmp_path / "rows.npy", values)
+    pd.DataFrame({"x": values, "note": "text"}).to_parquet(tmp_path / "rows.parquet")
+    source = TASK.format(indent(rule, "    ")).replace("path.read_text().split()[1:]", f"{reader}.tolist()")
+    (tmp_path / "task.py").write_text(f"import numpy, pandas\n{source}")
+    task, data = load_task(tmp_path / "task.py"), str(tmp_path / name)
+    notice = find_dependence(task, data)
+    assert (notice and notice.code) == code
+    warning = refuse_rows_that_lean_on_others(task, data)
+    assert notice.sentence in warning if code else warning is None
 
 
 @pytest.mark.lengthy
