@@ -121,6 +121,7 @@ def test_site_effects_remove_the_confounding_by_site(cli, privacy):
     assert 1 / 1.7 < ratios["treated: 1"] < 1.7, "unadjusted, it is 2.7"
     assert 6 / 1.7 < ratios["site: site1"] < 6 * 1.7
     assert not any("not adjusted" in note for note in results["notes"])
+    assert '<li class="warn">Each site gets its own intercept' in Path("runs/study/report.html").read_text()
     cli("predict", "study", "site1.csv", "--client", "study/clients/site1.toml", "--out", "risks.csv")
     assert pd.read_csv("risks.csv")["probability_1"].mean() == pytest.approx(0.4, abs=0.06)
 

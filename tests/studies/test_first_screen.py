@@ -117,6 +117,17 @@ def test_a_private_study_of_a_table_without_rows_is_approved_and_answered(alone,
     assert alone.has_answered(settings.total_rounds - 1)
 
 
+def test_a_review_says_how_many_rows_a_logarithm_leaves_out(alone):
+    alone.rows.write_text("smoker,sick,age\n" + "no,yes,40\nyes,no,50\nno,no,0\n" * 100)
+    glm = {"family": "binomial", "version": 2, "inputs": ["log(age)", "smoker"]}
+    columns = TABLE["columns"] | {"age": {"kind": "numeric"}}
+    alone.start(table=ALL_ROWS | {"model": "glm", "glm": glm, "columns": columns}, rounds=25)
+    approved = alone.approve("alder")
+    assert approved.exit_code == 0
+    assert "'log(age)' leaves out the rows with 0 or less" in text(approved)
+    assert "100 of 300 rows" in text(approved)
+
+
 @pytest.mark.parametrize("released", [0, 1])
 @pytest.mark.parametrize(
     ("declaration", "answers"),

@@ -69,7 +69,7 @@ class RegressionKind(SumKind):
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         result = present_regression(self.settings, fields)
-        return replace(result, notices=(*result.notices, *self.reconstruction_notices))
+        return replace(result, notices=(*result.notices, *self.describe().notices))
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:
         return Design(self.table).at_site(rows, client)

@@ -7,6 +7,7 @@ from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.records import Metrics
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.regression.cox import concordance
+from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.families import response_of
 from fedbucket.learners.regression.forecast import measure_event_rate
 from fedbucket.learners.regression.model import RegressionModel
@@ -19,6 +20,19 @@ class RegressionSite(SumSite):
     """A regression holds out no rows, so only a test set, or the rows of its own fit, can be scored."""
 
     def list_input_warnings(self) -> list[Notice]:
+        return [*self._warn_of_logarithms(), *self._warn_of_event_rate()]
+
+    def _warn_of_logarithms(self) -> list[Notice]:
+        design, rows = Design(self.table), self.split.training
+        notices = []
+        for term in sorted(design.inputs.keys() - self.table.columns.keys()):
+            lost = int((design.values_of(design.source(term), rows.values) <= 0).sum())
+            if lost:
+                doubt = f"The term {term!r} leaves out the rows with 0 or less, which can bias the estimates."
+                notices.append(Notice("data-doubt", doubt, f"That is {lost:,} of {len(rows):,} rows here."))
+        return notices
+
+    def _warn_of_event_rate(self) -> list[Notice]:
         """Return the forecast's further warnings if all sites had this site's event rate."""
         rate = measure_event_rate(self.table, self.split.training)
         assumed = self.kind.forecast()
