@@ -212,7 +212,7 @@ MUTANTS = {
     "reservations are overlooked and the budget is not enforced": (
         "beyond the budget",
         Edit("fedbucket.client.ledger.chain:Chain.reserved_charges", "self.reservations.items()", "()"),
-        Edit("fedbucket.client.ledger.ledger:_check_budget", "> budget.epsilon:", "> 99:"),
+        Edit("fedbucket.client.ledger.rules:check_budget", "> budget.epsilon:", "> 99:"),
     ),
     "a key stays after a withdrawal": (
         "outlives",
