@@ -106,12 +106,12 @@ def write_report(run: RunFolder) -> None:
 def _check_tasks(federation: FederationFolder, pool: Executor) -> dict[str, Any]:
     """Return the notices of custom tasks that void an example's ε or spoil the model, from their largest clients."""
     settings = federation.settings
-    if settings.uses_sums or settings.guarantee is None or settings.guarantee.unit != "example":
+    if settings.uses_sums or settings.guarantee is None or settings.is_external:
         return {}
     by_size = sorted(settings.roster, key=lambda client: settings.declared(client).examples)
     by_task = {consent.agreed(federation.clients[client], settings.name).task: client for client in by_size}
     clients = [client for task, client in by_task.items() if task not in BUILT_IN]
-    found = [pool.call("row_dependence", client) for client in clients]
+    found = [pool.call("row_dependence", client) for client in clients if settings.guarantee.unit == "example"]
     found += [notice for client in clients for notice in pool.call("model_notices", client)]
     notices = without_repeats(filter(None, found))
     return store_notices(notices) if notices else {}

@@ -52,7 +52,8 @@ class Preflight:
                     f"computing time on one core here: a round takes about {duration(self.round_seconds)}, and all "
                     f"rounds {duration(self.total_seconds)}"
                 )
-            yield from (f"note: {note}" for note in self.messages)
+            labels = {notice.sentence: notice.label for notice in self.notices}
+            yield from (f"{labels.get(sentence(note), 'note')}: {note}" for note in self.messages)
         else:
             yield f"preflight {self.outcome}: {'; '.join(self.messages)}"
         yield from (line for notice in self.notices for line in notice.snippet_lines)

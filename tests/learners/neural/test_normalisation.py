@@ -216,11 +216,16 @@ def model():
 
 
 @pytest.mark.lengthy
-def test_a_lost_buffer_is_a_warning_in_the_summary_and_the_report(tmp_path, monkeypatch):
+@pytest.mark.parametrize("unit", ["example", "client"])
+def test_a_lost_buffer_is_a_warning_in_the_check_the_summary_and_the_report(tmp_path, monkeypatch, unit):
     monkeypatch.chdir(tmp_path)
-    CliRunner().invoke(main, ["new", "study", "--epsilon", "4"])
+    CliRunner().invoke(main, ["new", "study", "--epsilon", "4", "--sites", "2"])
     task = tmp_path / "study/task.py"
     task.write_text(task.read_text() + COUNTING_MODEL)
+    for file in (tmp_path / "study").rglob("*.toml") if unit == "client" else ():
+        file.write_text(file.read_text().replace('"example"', '"client"').replace("add-or-remove", "replace-one"))
+    checked = CliRunner().invoke(main, ["check", "study/clients/hospital-a.toml"]).output
+    assert any(line.startswith("warning: ") and "calls" in line for line in checked.splitlines()), checked
     run = fedbucket.run("study", changes={"rounds": 1}, simulate=True, baselines=False, quiet=True)
     assert "privacy: calls." in run.summary["model_warnings"][0]
     assert "privacy: calls." in (tmp_path / run.place / "report.html").read_text()
