@@ -26,7 +26,6 @@ class Row:
         title: its purpose, or else its name.
         answer: of a finished study; otherwise where it stands.
         deadline: until when this member can decide; None unless it is asked to.
-        has_warning: whether the first note counts its warnings.
     """
 
     details: StudyDetails
@@ -37,7 +36,12 @@ class Row:
     answer: Answer
     notes: tuple[str, ...]
     deadline: float | None
-    has_warning: bool = False
+
+    @property
+    def has_warning(self) -> bool:
+        """Whether the first note counts its warnings."""
+        findings = self.details.findings
+        return bool(self.details.study.terms_warning or (findings and findings.answer and findings.warnings))
 
     @property
     def name(self) -> str:
@@ -85,7 +89,7 @@ def is_held_up(status: Status | None) -> bool:
 def _build_row(details: StudyDetails) -> Row:
     study, settings = details.study, details.settings
     terms = settings.study if settings else None
-    findings, deadline = details.findings, None
+    deadline = None
     if terms is not None and details.proposed_at is not None and _needs_decision(details):
         deadline = details.proposed_at + terms.wait
     return Row(
@@ -97,7 +101,6 @@ def _build_row(details: StudyDetails) -> Row:
         answer=_find_answer(details),
         notes=tuple(full_stop(sentence(note)) for note in _list_notes(details) if note),
         deadline=deadline,
-        has_warning=bool(study.terms_warning or (findings and findings.answer and findings.warnings)),
     )
 
 

@@ -105,6 +105,7 @@ def test_every_code_marks_its_study_in_both_overviews(grove, monkeypatch):
     marks = [f"{len(NOTICES) - len(notes)} warnings", *notes]
     for shown in (run("studies", grove.bucket.url).stdout, read_page(Visitor(grove.bucket.url).overview().text)):
         assert [mark for mark in marks if mark not in flatten(shown)] == []
+    assert '<small class="warn">See ' in Visitor(grove.bucket.url).overview().text
 
 
 def test_a_sound_study_has_no_notice(grove):
