@@ -33,7 +33,11 @@ _DATA = [
     click.Option(
         ["--from", "first"], type=TABLE, metavar="TABLE…", help="Files, folders or bucket URLs, one per site."
     ),
-    click.Option(["--target"], metavar="COLUMN", help="The outcome.  [default: `target`, or the last column]"),
+    click.Option(
+        ["--target"],
+        metavar="COLUMN[=LEVEL]",
+        help="The outcome, and its event.  [default: `target`, or the last column]",
+    ),
     click.Option(
         ["--model"],
         type=click.Choice(NAMED_MODELS),

@@ -232,6 +232,7 @@ class StudyForm:
             "inputs": terms or [""],
             "main_input": main,
             "interactions": interactions,
+            "chooses_references": not self.source.schema.is_regression,
             "site_effects": bool(self._read("site_effects")),
         }
 

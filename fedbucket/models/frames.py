@@ -11,7 +11,7 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.cells import number
 from fedbucket.tables.parsing import parse_raw
-from fedbucket.tables.raw import RawColumn
+from fedbucket.tables.raw import RawColumn, count_days, typed_text
 from fedbucket.tables.reading import Block
 from fedbucket.tables.sources import RawBlock
 
@@ -54,6 +54,8 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
 
 
 def _cells(column: Numeric | Category | Date | None, values: Any) -> list[str]:
+    if isinstance(column, Numeric) and column.duration:
+        return [typed_text(count_days(value)) or _text(value, None) for value in values]
     if not isinstance(column, Category):
         return [_text(value, column.format if isinstance(column, Date) else None) for value in values]
     # pandas reads the level "007" as 7, and "1.50" as 1.5.

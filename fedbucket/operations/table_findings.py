@@ -109,6 +109,7 @@ class TableFindings:
         is_empty = self.usable_rows == 0 or (self.fits and not self.checked.trained)
         return [
             *doubts,
+            *map(_warn_of_duration, self.checked.raw_durations),
             *self.input_notices,
             *([NO_USABLE_ROWS] if is_empty else []),
             *_warn_of_growth(self),
@@ -158,6 +159,15 @@ class TableFindings:
 def count_units(checked: Checked, settings: FederationSettings) -> tuple[int, int]:
     """Return the rows or persons to train on, and the held-out rows."""
     return (checked.trained_persons or 0, 0) if settings.protects_persons else (checked.trained, checked.held_out)
+
+
+def _warn_of_duration(name: str) -> Notice:
+    return Notice(
+        "data-doubt",
+        f"{name!r} holds durations, which this study does not read as days.",
+        "A Parquet file gives its stored ticks, such as nanoseconds.",
+        'Export it as numbers in the agreed unit, or ask for a study with duration = "days" for this column.',
+    )
 
 
 def _warn_of_growth(findings: TableFindings) -> Iterator[Notice]:

@@ -17,6 +17,8 @@ from fedbucket.tables.raw import BLOCK_ROWS, Indices, RawColumn, RawTable, typed
 
 _BLOCK_BYTES = 2**25  # bytes of Parquet that are decoded at a time
 _CACHED_BYTES = 2**17  # bytes of CSV that are parsed at a time, so that they stay in the CPU cache
+_TICKS_PER_DAY = {"s": 86_400, "ms": 86_400e3, "us": 86_400e6, "ns": 86_400e9}
+_MOST_DECLARED_LEVELS = 10_000
 
 
 class ArrowText(RawColumn):
@@ -54,6 +56,17 @@ class ArrowText(RawColumn):
         if (compute.max(compute.binary_length(self._cells)).as_py() or 0) <= MAX_CELL:
             return self._cells
         return compute.if_else(compute.greater(compute.utf8_length(self._cells), MAX_CELL), None, self._cells)
+
+
+class ArrowDurations(ArrowText):
+    """Cells in an Arrow array of durations. Their texts are the stored ticks, as every version has read them."""
+
+    def __init__(self, cells: Any) -> None:
+        super().__init__(cells.cast(pa.string()))
+        self._typed = cells
+
+    def durations(self) -> NDArray[np.float64]:
+        return _to_floats(self._typed.cast(pa.int64())) / _TICKS_PER_DAY[self._typed.type.unit]
 
 
 class ArrowNumbers(RawColumn):
@@ -130,7 +143,7 @@ def open_parquet(path: Path) -> RawTable:
             with parquet.ParquetFile(path, coerce_int96_timestamp_unit="ms") as file:
                 size = _choose_block_rows(file.metadata, set(wanted))
                 for batch in file.iter_batches(size, columns=list(dict.fromkeys(wanted)), use_threads=False):
-                    yield [_wrap_column(batch.column(name)) for name in wanted]
+                    yield [_wrap_with_levels(batch.column(name), name in categoricals) for name in wanted]
                     rows_read += len(batch)
                     advance(rows_read / max(file.metadata.num_rows, 1))
         except MemoryError as error:
@@ -139,10 +152,33 @@ def open_parquet(path: Path) -> RawTable:
             raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
 
     try:
-        names = list(parquet.read_schema(path).names)
+        schema = parquet.read_schema(path)
     except (pa.ArrowException, OSError) as error:
         raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
+    names, categoricals = list(schema.names), _list_categoricals(schema)
     return RawTable(names, read)
+
+
+def _list_categoricals(schema: Any) -> set[str]:
+    """Return the columns that pandas wrote as categorical. Parquet itself keeps that only for strings."""
+    try:
+        return {
+            each["field_name"] for each in schema.pandas_metadata["columns"] if each["pandas_type"] == "categorical"
+        }
+    except (TypeError, KeyError, ValueError):  # another program wrote the file
+        return set()
+
+
+def _wrap_with_levels(cells: Any, is_categorical: bool) -> RawColumn:
+    """Return a column with its declared levels. An unordered dictionary alone may be mere compression."""
+    column, has_dictionary = _wrap_column(cells), pa.types.is_dictionary(cells.type)
+    is_ordered = has_dictionary and cells.type.ordered
+    column.is_category = is_categorical or is_ordered
+    if has_dictionary and column.is_category and len(cells.dictionary) <= _MOST_DECLARED_LEVELS:
+        levels = list(_wrap_column(cells.dictionary).texts())
+        if is_ordered or levels != sorted(levels):  # pandas sorts the levels unless somebody has arranged them
+            column.level_order = levels
+    return column
 
 
 def _choose_block_rows(metadata: Any, wanted: set[str]) -> int:
@@ -163,6 +199,8 @@ def _wrap_column(cells: Any) -> RawColumn:
     kind = cells.type
     if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind):
         return ArrowNumbers(cells)
+    if pa.types.is_duration(kind):
+        return ArrowDurations(cells)
     if pa.types.is_nested(kind):
         return RawColumn([f"<{kind}>"] * len(cells))
     try:

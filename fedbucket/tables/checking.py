@@ -63,6 +63,7 @@ class Checked(Document):
         contents: for each text or image of an encoder, by its digest, the number of usable rows that have it.
         persons: the number of persons in the whole file; None without `table.person`.
         unidentified: the number of rows that lack a person's identifier; None if no column names persons.
+        raw_durations: the columns with typed durations that neither the study nor the site converts.
     """
 
     missing_columns: tuple[str, ...]
@@ -84,6 +85,7 @@ class Checked(Document):
     persons: int | None = Field(None, exclude=True)
     contents: dict[bytes, int] = Field(default_factory=dict, exclude=True)
     unidentified: int | None = Field(None, exclude=True)
+    raw_durations: tuple[str, ...] = Field((), exclude=True)
 
     @property
     def indistinguishable(self) -> int:
@@ -117,8 +119,10 @@ def check(
     categories = {name: column for name, column in table.columns.items() if isinstance(column, Category)}
     level_rows = {name: np.zeros(len(column.levels) + 1, np.int64) for name, column in categories.items()}
     splitter, skipped = Splitter(table, path, holdout_key), list[Skipped]()
+    raw_durations: set[str] = set()
     for block in read_blocks(path, table, [*table.columns, *table.embedded, *identifier_columns], skipped, observe):
         splitter.add(block)
+        raw_durations.update(_find_raw_durations(path, table, block))
         totals.update(_count_rows(table, block))
         for name, column in table.columns.items():
             counts = _count_invalid_cells(column, block[name], strays[name], _find_possible_range(table, name))
@@ -156,7 +160,16 @@ def check(
         contents=dict(contents),
         persons=len(rows_per_person[table.person]) if table.person else None,
         unidentified=totals["rows"] - max(identified) if identified else None,
+        raw_durations=tuple(sorted(raw_durations)),
     )
+
+
+def _find_raw_durations(path: str | Path, table: Table, block: Block) -> Iterable[str]:
+    for name, column in table.columns.items():
+        cells = block[name]
+        is_converted = getattr(column, "duration", None) or declaration_of(path).column(name).factor != 1
+        if not is_converted and isinstance(cells, ParsedCells) and cells.raw.durations() is not None:
+            yield name
 
 
 def _match_header(path: str | Path, table: Table) -> tuple[tuple[str, ...], tuple[str, ...], list[str]]:

@@ -99,6 +99,14 @@ def propose_input(
     return {"kind": "category", "levels": common}
 
 
+def propose_duration(sites: Sites, name: str, counts: Seen) -> dict[str, Any] | None:
+    """Return the settings of a column of typed durations, which are never codes or identifiers; None for any other."""
+    days = find_number_range(counts) if sites.is_duration(name) else None
+    if days is None:
+        return None
+    return {**sites.describe_number(name), "range": days} | ({"missing": "column"} if counts.absent else {})
+
+
 def find_shared_format(sites: Sites, name: str) -> dict[str, str]:
     """Return the `format` setting of a date column if all files write their dates in one format other than ISO."""
     pairs = [pair for texts in sites.standardise(name, False) for pair in islice(texts.items(), 200) if pair[1]]
@@ -111,6 +119,8 @@ def adapt_to_sums(column: dict[str, Any], counts: Seen) -> dict[str, Any]:
 
     So are 0 and 1, even if one of them is rare: these names identify nobody.
     """
+    if "duration" in column:
+        return without_range(column)
     if column["kind"] == "numeric" and counts.words.keys() == {"0", "1"}:
         return {"kind": "category", "levels": ["0", "1"]}
     if column["kind"] == "numeric" and len(counts.words) == 2 and counts.words.keys() <= set(counts.common()):

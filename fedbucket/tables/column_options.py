@@ -26,3 +26,9 @@ def match_term(text: str, names: Collection[str]) -> str:
     if text.startswith("log(") and text.endswith(")"):
         return f"log({match_name(text[len('log(') : -1], names)})"
     return text
+
+
+def split_level(text: str, names: Collection[str]) -> tuple[str, str | None]:
+    """Return the column and the level of COLUMN=LEVEL. A column's name may contain the sign too."""
+    name, equals, level = text.partition("=")
+    return (name, level) if equals and text not in names else (text, None)

@@ -120,6 +120,9 @@ def parse_raw(columns: Mapping[str, Numeric | Category | Date], raw: RawBlock, d
                 with np.errstate(over="ignore"):
                     converted = numbers.values * column_format.factor + column_format.offset
                 numbers.values = np.where(np.isfinite(converted), converted, np.nan)
+            days = cells.durations() if column.duration else None
+            if days is not None:  # they carry their unit, so no declared factor applies
+                numbers.values = np.where(np.isnan(days) | numbers.missing, numbers.values, days)
         else:
             parsed[name] = parse_identifiers(cells, codes)
     return parsed

@@ -14,11 +14,13 @@ from fedbucket.tables.column_kinds import (
     describe_doubt,
     find_shared_format,
     is_measurement,
+    propose_duration,
     propose_input,
     propose_target,
     without_range,
 )
 from fedbucket.tables.header_check import refuse_data_as_header
+from fedbucket.tables.levels import arrange_levels, find_event, put_last
 from fedbucket.tables.persons import (
     Persons,
     describe_repeated_identifiers,
@@ -26,7 +28,7 @@ from fedbucket.tables.persons import (
 )
 from fedbucket.tables.reading import unnamed
 from fedbucket.tables.sites import Sites
-from fedbucket.tables.value_counts import FEWEST_PERSONS, Seen, count_values
+from fedbucket.tables.value_counts import FEWEST_PERSONS, MAX_LEVELS, Seen, count_values
 
 __all__ = ["FEWEST_PERSONS", "MOST_COLUMNS", "Proposal", "Seen", "choose_target", "count_values", "propose"]
 
@@ -88,12 +90,9 @@ def propose(
     refuse_data_as_header(files[0], counts)
     counts.pop(person or "", None)
     classes = counts.pop(target)
-    target_column = propose_target(files[0], target, classes)
-    rows = sum(each.survey.rows for each in sites.detections)
-    proposed = {
-        name: propose_input(name, each, len(files), rows if sites.is_sampled(name) else 0, name in categories)
-        for name, each in counts.items()
-    }
+    target_column = propose_duration(sites, target, classes) or propose_target(files[0], target, classes)
+    target_column.pop("missing", None)
+    proposed = {name: _propose_input(sites, name, each, name in categories) for name, each in counts.items()}
     ignored = {name: reason for name, reason in proposed.items() if isinstance(reason, str)}
     features = {name: column for name, column in proposed.items() if isinstance(column, dict)}
     features |= {
@@ -115,6 +114,7 @@ def propose(
     if model in SUM_MODELS:
         inputs = {name: adapt_to_sums(column, counts[name]) for name, column in features.items()}
         content |= {"learned": [], "columns": {target: without_range(target_column)} | inputs}
+    _order_levels(sites, content["columns"], target)
     rare = sorted(classes.words.keys() - target_column["levels"]) if is_class else ()
     doubts_by_column = {name: describe_doubt(each) for name, each in counts.items()}
     doubtful = {name: doubt for name, doubt in doubts_by_column.items() if doubt}
@@ -132,6 +132,22 @@ def propose(
     table = validate(Table, content | ({"person": person} if person else {}), str(files[0]))
     rare_levels = {name: len(left_out) for name, left_out in levels.items() if left_out}
     return Proposal(table, ignored | sites.partial, rare, classes.absent, doubtful, rare_levels, persons)
+
+
+def _propose_input(sites: Sites, name: str, counts: Seen, is_coded: bool) -> dict[str, Any] | str:
+    sampled_from = sum(each.survey.rows for each in sites.detections) if sites.is_sampled(name) else 0
+    is_coded = is_coded or (sites.is_category(name) and len(counts.words) <= MAX_LEVELS)
+    return propose_duration(sites, name, counts) or propose_input(
+        name, counts, len(sites.files), sampled_from, is_coded
+    )
+
+
+def _order_levels(sites: Sites, columns: Mapping[str, dict[str, Any]], target: str) -> None:
+    """Put each category's levels in the order that typed files declare, and a target's event last."""
+    for name, column in columns.items():
+        if column["kind"] == "category":
+            levels = arrange_levels(column["levels"], sites.list_orders(name)) or column["levels"]
+            column["levels"] = put_last(levels, find_event(levels)) if name == target else levels
 
 
 def _require_common_columns(sites: Sites) -> list[str]:

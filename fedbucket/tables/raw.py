@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from datetime import date
+from datetime import date, timedelta
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,7 +20,14 @@ BLOCK_ROWS = 50_000
 
 
 class RawColumn:
-    """Consecutive cells of a column. A subclass may be faster, but must give each cell the same value."""
+    """Consecutive cells of a column. A subclass may be faster, but must give each cell the same value.
+
+    Attributes:
+        is_category, level_order: what a typed file declares about the column. Only a proposal reads them.
+    """
+
+    is_category = False
+    level_order: Sequence[str] = ()
 
     def __init__(self, cells: Any) -> None:
         self._cells = cells
@@ -50,6 +57,29 @@ class RawColumn:
     def without_times(self) -> "RawColumn":
         """Return cells with the same dates and, where that is cheap, fewer distinct texts."""
         return self
+
+    def durations(self) -> NDArray[np.float64] | None:
+        """Return each typed duration in days, and NaN for any other cell; None if there is no duration."""
+        return None
+
+
+class TypedCells(RawColumn):
+    """Cells that a library has read as Python values."""
+
+    def __init__(self, values: Sequence[Any]) -> None:
+        super().__init__([typed_text(value) for value in values])
+        self._values = values
+
+    def durations(self) -> NDArray[np.float64] | None:
+        days = np.array([count_days(value) for value in self._values], np.float64)
+        return None if np.isnan(days).all() else days
+
+
+def count_days(value: Any) -> float:
+    """Return a duration of Python, pandas or NumPy in days; NaN for any other value."""
+    if isinstance(value, np.timedelta64):
+        return float(value / np.timedelta64(1, "D"))
+    return value / timedelta(days=1) if isinstance(value, timedelta) else np.nan
 
 
 class Skipped(NamedTuple):

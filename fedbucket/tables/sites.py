@@ -15,6 +15,7 @@ from fedbucket.tables.cells import word
 from fedbucket.tables.detection import MOSTLY, Detection, count_dates, detect, read_numbers
 from fedbucket.tables.file_section import column_heading, toml_value
 from fedbucket.tables.normalising import level_key, name_key, parse_day, parse_number, tidy_text
+from fedbucket.tables.numeric_dates import describe_numeric_dates
 from fedbucket.tables.parsing import index_levels
 from fedbucket.tables.raw import thousands_mark
 from fedbucket.tables.sources import Source, declaration_of, read_names
@@ -83,6 +84,24 @@ class Sites:
         """Return whether `values` counts only some rows of a column."""
         return any(local_name in detection.survey.sampled for detection, local_name in self._locate(name))
 
+    def is_category(self, name: str) -> bool:
+        """Return whether a typed file declares a column as categorical."""
+        return any(local_name in detection.survey.categories for detection, local_name in self._locate(name))
+
+    def is_duration(self, name: str) -> bool:
+        """Return whether a typed file has durations in a column."""
+        return any(local_name in detection.survey.durations for detection, local_name in self._locate(name))
+
+    def describe_number(self, name: str) -> dict[str, str]:
+        """Return the settings with which a column is read as numbers."""
+        return {"kind": "numeric"} | ({"duration": "days", "unit": "days"} if self.is_duration(name) else {})
+
+    def list_orders(self, name: str) -> list[tuple[str, ...]]:
+        """Return the orders that typed files declare for a column's levels."""
+        return sorted(
+            order for each, local_name in self._locate(name) for order in each.survey.orders.get(local_name, ())
+        )
+
     def standardise(self, name: str, is_target: bool) -> list[dict[str, str]]:
         """Map each file's texts of a column to a common form: plain numbers, ISO dates, or one spelling per level."""
         total = sum(
@@ -119,9 +138,26 @@ class Sites:
             if local_name in detection.notes and kind == "numeric":
                 yield f"{detection.notes[local_name]} {where}"
         if kind == "numeric":
+            yield from self.list_time_doubts(name)
             yield from self._compare_numbers(name)
         elif kind == "category":
             yield from self._compare_levels(name)
+
+    def list_time_doubts(self, name: str) -> Iterator[str]:
+        """Yield why a column's numbers may be dates, or may differ in unit from another file's durations."""
+        for detection, local_name in self._locate(name):
+            if local_name in detection.survey.durations or not detection.survey.present(local_name):
+                continue
+            if self.is_duration(name):
+                yield (
+                    f"is a duration in days, but has plain numbers in {self._label(detection)}: unless these are days "
+                    f"too, declare a `factor` in {column_heading(name)}"
+                )
+                return
+            hint = describe_numeric_dates(name, read_numbers(detection, local_name))
+            if hint:
+                yield hint
+                return
 
     def _compare_numbers(self, name: str) -> Iterator[str]:
         if code := next((text for each in self.values(name) for text in each if re.fullmatch(r"0\d{2,}", text)), None):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from fedbucket.tables.normalising import is_missing, parse_number
-from fedbucket.tables.raw import RawColumn, Skipped
+from fedbucket.tables.raw import RawColumn, Skipped, typed_text
 from fedbucket.tables.sources import RawBlock, Source, read_raw
 
 _MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
@@ -22,6 +22,8 @@ class Survey:
     Attributes:
         values: by column, how many rows have each text.
         sampled: the columns with so many distinct values that only some rows were counted.
+        durations, categories: the columns that a typed file declares as such. Durations are counted in days.
+        orders: by column, each order of levels that a part of the file declares.
     """
 
     values: dict[str, Counter[str]]
@@ -29,6 +31,9 @@ class Survey:
     separator: str = ""
     sampled: set[str] = field(default_factory=set)
     skipped: list[Skipped] = field(default_factory=list)
+    durations: set[str] = field(default_factory=set)
+    categories: set[str] = field(default_factory=set)
+    orders: dict[str, set[tuple[str, ...]]] = field(default_factory=dict)
     _present: dict[str, Counter[str]] = field(default_factory=dict)
 
     def add_block(self, block: RawBlock) -> None:
@@ -41,7 +46,7 @@ class Survey:
 
     def add(self, name: str, cells: RawColumn) -> None:
         """Count the next cells of a column."""
-        counts = self.values[name]
+        counts, cells = self.values[name], self._read_type(name, cells)
         if name not in self.sampled and self.rows + len(cells) > _MAX_DISTINCT * 2:
             probe = cells.take(np.arange(min(len(cells), _MAX_DISTINCT * 2))).distinct()[0]
             if max(len(counts), len(probe)) > _MAX_DISTINCT:
@@ -52,6 +57,18 @@ class Survey:
         texts, indices = cells.distinct()
         for text, rows in zip(texts, np.bincount(indices).tolist(), strict=True):
             counts[text] += rows
+
+    def _read_type(self, name: str, cells: RawColumn) -> RawColumn:
+        """Record what the file declares about a column, and return its cells with any durations in days."""
+        if cells.is_category:
+            self.categories.add(name)
+        if cells.level_order:
+            self.orders.setdefault(name, set()).add(tuple(cells.level_order))
+        days = cells.durations()
+        if days is None:
+            return cells
+        self.durations.add(name)
+        return RawColumn([typed_text(day) or text for day, text in zip(days.tolist(), cells.texts(), strict=True)])
 
     def present(self, name: str) -> Counter[str]:
         """Return the counts of a column without its missing values."""

@@ -10,7 +10,7 @@ from fedbucket.exchange.errors import LimitExceeded, TaskError
 from fedbucket.exchange.settings import FileFormat
 from fedbucket.tables.limits import MAX_WORKBOOK
 from fedbucket.tables.progress import Advance
-from fedbucket.tables.raw import BLOCK_ROWS, RawColumn, RawTable, require_library, typed_text
+from fedbucket.tables.raw import BLOCK_ROWS, RawColumn, RawTable, TypedCells, require_library, typed_text
 
 STATISTICAL = {".sav": "sav", ".zsav": "sav", ".dta": "dta", ".sas7bdat": "sas7bdat", ".xpt": "xport"}
 
@@ -64,7 +64,7 @@ def open_workbook(path: Path, declared: FileFormat) -> RawTable:
         for start in range(header + 1, len(rows), BLOCK_ROWS):
             advance(start / len(rows))
             block = rows[start : start + BLOCK_ROWS]
-            yield [RawColumn([typed_text(row[place]) for row in block]) for place in places]
+            yield [TypedCells([row[place] for row in block]) for place in places]
 
     return RawTable(list(map(typed_text, rows[header])), read)
 
@@ -94,4 +94,6 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
 
 
 def _label_cells(values: Sequence[Any], labels: dict[Any, str]) -> RawColumn:
-    return RawColumn([typed_text(labels.get(value, value)) for value in values])
+    cells = RawColumn([typed_text(labels.get(value, value)) for value in values])
+    cells.level_order = [labels[code] for code in sorted(code for code in labels if not isinstance(code, str))]
+    return cells

@@ -42,6 +42,8 @@ class Numeric(Document):
     """A typical value. With `scale`, it saves a private regression the budget for learning them."""
     scale: Magnitude | None = Field(None, exclude_if=absent_unless_used)
     """A typical distance from the centre."""
+    duration: Literal["days"] | None = Field(None, exclude_if=absent_unless_used)
+    """The unit in which the durations of a typed file are read. Without it, Parquet gives its stored ticks."""
 
 
 class Category(Document):

@@ -31,6 +31,8 @@ def find_conflicts(table: Table) -> Iterator[str]:
             yield f"table.columns.{name}.range: expected the minimum first, then a larger maximum"
         elif isinstance(column, Numeric) and column.range[1] - column.range[0] < SMALLEST:
             yield f"table.columns.{name}.range: expected a width of at least {SMALLEST:g}"
+        if isinstance(column, Numeric) and column.duration and table.version == 1:
+            yield f"table.columns.{name}.duration: needs table.version = 2"
         if isinstance(column, Numeric) and (column.centre is None) != (column.scale is None):
             yield f"table.columns.{name}: expected both centre and scale, or neither"
     if unknown := [name for name in table.learned if name not in table.columns]:

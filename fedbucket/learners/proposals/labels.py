@@ -1,11 +1,11 @@
-"""Give a proposed table the labels, units and noun of a request's scope. None of them affects a fit."""
+"""Give a proposed table what a request's scope names: its event, and the labels, units and noun of its results."""
 
 from collections.abc import Collection
 
 from fedbucket.exchange.errors import RequestError
 from fedbucket.exchange.settings import Numeric, Table
 from fedbucket.learners.proposals.request import Scope
-from fedbucket.learners.proposals.schema import build_table
+from fedbucket.learners.proposals.schema import build_table, with_event
 from fedbucket.tables.normalising import match_name
 from fedbucket.wording import some
 
@@ -13,11 +13,12 @@ _SHOWN = 10  # columns in an error
 
 
 def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
-    """Return the table with the scope's labels, units and noun; raises RequestError.
+    """Return the table with the scope's event, labels, units and noun; raises RequestError.
 
     Args:
         available: the columns of the files or the schema. One that the table does not use is skipped.
     """
+    table = with_event(table, scope.event_level)
     if not scope.labels and not scope.units and scope.noun is None:
         return table
     content = table.model_dump(mode="json")
@@ -28,6 +29,8 @@ def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
                 raise RequestError(field, f"expected one of the columns ({some([*available], _SHOWN)}), got {name!r}")
             if column is not None and setting == "unit" and column["kind"] != "numeric":
                 raise RequestError(field, f"{name!r} is a {column['kind']}, which has no unit: put it into the label")
+            if column is not None and setting == "unit" and column.get("duration") not in (None, text):
+                raise RequestError(field, f"{name!r} is a duration, which is read in days: export numbers for {text!r}")
             if column is not None:
                 column[setting] = text
     if scope.noun is not None:

@@ -11,7 +11,7 @@ from fedbucket.exchange.errors import RequestError
 from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.proposals.options import FindModel, Option
-from fedbucket.tables.column_options import match_leading_name
+from fedbucket.tables.column_options import match_leading_name, split_level
 from fedbucket.tables.normalising import match_name
 from fedbucket.tables.proposal import Proposal
 from fedbucket.tables.sites import Sites
@@ -22,12 +22,14 @@ class Scope:
     """What a study of any kind is asked: its outcome, its rows, whether it is private, and the words of its results.
 
     Attributes:
-        target: the outcome's column; None takes the schema's, or guesses one from the files.
+        target: the outcome's column; None takes the schema's, or guesses one from the files. COLUMN=LEVEL also
+            names the event.
         person: the column that identifies a person; None looks for one, and "" takes none. A schema keeps its own.
         include: inclusion criteria, such as `age >= 18`; None keeps those of a schema.
         is_private: whether the study has differential privacy.
         labels, units: what results call some columns, and the units of numeric ones. Others keep what they have.
         noun: what results call one row, such as "patient" or "child/children".
+        event_level: the one of the target's two levels that is the event. `matched_with` takes it from `target`.
     """
 
     target: str | None = None
@@ -37,12 +39,15 @@ class Scope:
     labels: Mapping[str, str] = field(default_factory=dict)
     units: Mapping[str, str] = field(default_factory=dict)
     noun: str | None = None
+    event_level: str | None = None
 
     def matched_with(self, names: Collection[str]) -> "Scope":
         """Return the scope with its columns spelled as in `names`."""
+        target, level = split_level(match_leading_name(self.target, names), names) if self.target else (None, None)
         return replace(
             self,
-            target=self.target and match_name(self.target, names),
+            target=target,
+            event_level=self.event_level if level is None else level,
             person=self.person and match_name(self.person, names),
             include=self.include and [match_leading_name(condition.strip(), names) for condition in self.include],
             labels={match_name(name, names): label for name, label in self.labels.items()},

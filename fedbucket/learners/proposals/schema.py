@@ -6,7 +6,8 @@ from typing import Any
 from fedbucket.exchange.errors import RequestError, SettingsError
 from fedbucket.exchange.settings import Category, Table, validate
 from fedbucket.exchange.settings.models import SECTIONS, allows_section
-from fedbucket.tables.normalising import match_name
+from fedbucket.tables.levels import put_last
+from fedbucket.tables.normalising import level_key, match_name
 
 _SOURCE = "the proposed [table]"
 _SCOPE_FIELDS = ("model", "target", "person", "noun")
@@ -99,3 +100,17 @@ def _remove_missing_levels(columns: Mapping[str, Any]) -> None:
     for column in columns.values():
         if len(column.get("levels", ())) > 1 and not column["levels"][-1]:
             column["levels"].pop()
+
+
+def with_event(table: Table, level: str | None) -> Table:
+    """Return the table whose models give the risk or the odds of this level of the target; raises RequestError."""
+    if level is None:
+        return table
+    if len(table.classes) != 2:
+        raise RequestError("target", f"only a target with two classes has an event, so give {table.target!r} alone")
+    event = next((each for each in table.classes if level_key(each) == level_key(level)), None)
+    if event is None:
+        raise RequestError("target", "expected {!r} or {!r} as the event, got {!r}".format(*table.classes, level))
+    changes = {"levels": tuple(put_last(table.classes, event)), "reference": None}
+    target = table.columns[table.target].model_copy(update=changes)
+    return table.model_copy(update={"columns": table.columns | {table.target: target}})

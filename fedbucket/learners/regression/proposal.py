@@ -12,12 +12,14 @@ from fedbucket.exchange.settings.regression import PRIVATE_ROUNDS, order_sites, 
 from fedbucket.learners.proposals.options import Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
-from fedbucket.learners.proposals.schema import build_table, find_column, retarget
+from fedbucket.learners.proposals.schema import build_table, find_column, retarget, with_event
 from fedbucket.learners.regression import drafts, file_survey
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.forecast import measure_event_rate
 from fedbucket.learners.regression.notes import METHOD_NAMES
-from fedbucket.learners.regression.specification import FIELDS, Specification, specify_table, split_level
+from fedbucket.learners.regression.references import choose_references
+from fedbucket.learners.regression.specification import FIELDS, Specification, specify_table
+from fedbucket.tables.column_options import split_level
 from fedbucket.tables.columns import join_columns, read_split
 from fedbucket.tables.proposal import Proposal, propose
 from fedbucket.tables.sites import Sites
@@ -58,7 +60,7 @@ _OPTIONS = (
     Option(
         "--reference",
         "references",
-        "A category's reference level. Makes numeric codes a category. Repeatable.",
+        "A category's reference level. Makes numeric codes a category. Repeatable.  [default: natural or common]",
         "COLUMN=LEVEL",
         is_repeatable=True,
     ),
@@ -122,7 +124,7 @@ class RegressionRequest(Specification, ModelRequest):
 
     def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
         request = self._within(scope, sites.names)
-        return propose_regression(sites, scope.target, scope.person, request, scope.include or ())
+        return propose_regression(sites, scope.target, scope.person, request, scope.include or (), scope.event_level)
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
         request = self._within(scope, schema.columns)
@@ -131,6 +133,8 @@ class RegressionRequest(Specification, ModelRequest):
             request = replace(request, grid=_find_agreed_grid(schema, request.time))
         ignored = dict.fromkeys(content["ignore"], "is not among the agreed columns")
         table, _ = specify_table(content, ignored, request, include=None)
+        if request.chooses_references and not schema.is_regression:
+            table = choose_references(table)
         return self.adapt_to_roster(table, {_ANY_SITE: 1}, request.private)
 
     def adapt_to_roster(self, table: Table, examples: Mapping[str, int], is_private: bool) -> Table:
@@ -162,12 +166,18 @@ class RegressionRequest(Specification, ModelRequest):
 
 
 def propose_regression(
-    sites: Sites, target: str | None, person: str | None, request: RegressionRequest, include: Sequence[str] = ()
+    sites: Sites,
+    target: str | None,
+    person: str | None,
+    request: RegressionRequest,
+    include: Sequence[str] = (),
+    event_level: str | None = None,
 ) -> Proposal:
     """Return the proposal; raises TaskError or SettingsError for data or options that such a model cannot have.
 
     Args:
         include: inclusion criteria, such as `age >= 18`. Their columns need not be inputs.
+        event_level: as in `Scope`.
     """
     event = split_level(request.event, sites.names)[0] if request.event else None
     for field, name in {"time": request.time, "event": event, "exposure": request.exposure}.items():
@@ -184,8 +194,14 @@ def propose_regression(
     content = _adapt_files(sites, proposal.table, request, levels)
     ignored = {name: reason for name, reason in proposal.ignored.items() if name not in content["columns"]}
     table, unused = specify_table(content, ignored, request, include)
+    table = with_event(table, event_level)
     rows = join_columns([read_split(source, table).training for source in sites.sources])
+    if request.chooses_references:
+        table = choose_references(table, rows, [name for name in table.features if sites.list_orders(name)])
     doubtful = _describe_codes(sites, table) | file_survey.describe_incomplete_rows(table, rows)
+    for name in table.non_negative:  # a prediction may have ignored these columns
+        for doubt in sites.list_time_doubts(name):
+            doubtful[name] = doubt
     if request.private:
         doubtful |= file_survey.describe_loose_bounds(table, rows)
     return replace(
@@ -241,7 +257,7 @@ def _adapt_files(sites: Sites, proposed: Table, request: Specification, events: 
         # A flag with a rare value is proposed as a number, and its scale is known.
         if column["kind"] == "numeric" and name != target and file_survey.is_flag(sites, name):
             column |= {"centre": 0, "scale": 1}
-    columns |= {name: {"kind": "numeric"} for name in numeric_outcomes}
+    columns |= {name: sites.describe_number(name) for name in numeric_outcomes}
     content["ignore"] = [name for name in proposed.ignore if name not in numeric_outcomes]
     family = request.choose_family(has_classes=bool(proposed.classes))
     if events is not None:
@@ -251,7 +267,7 @@ def _adapt_files(sites: Sites, proposed: Table, request: Specification, events: 
         file_survey.require_numbers(sites, target, expected, lowest)
         if request.exposure:
             file_survey.require_numbers(sites, request.exposure, "exposures that are numbers from 0 on")
-        content["task"], columns[target] = "regression", {"kind": "numeric"}
+        content["task"], columns[target] = "regression", sites.describe_number(target)
     return content
 
 

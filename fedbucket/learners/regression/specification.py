@@ -9,11 +9,10 @@ from fedbucket.exchange.settings import Table, validate
 from fedbucket.exchange.settings.regression import Glm, Survival, choose_version, source_column
 from fedbucket.learners.proposals.schema import build_table
 from fedbucket.tables.cells import word
-from fedbucket.tables.column_options import match_leading_name, match_term
+from fedbucket.tables.column_options import match_leading_name, match_term, split_level
 from fedbucket.tables.inclusion import parse_criteria, with_criteria
+from fedbucket.tables.levels import find_event
 
-_CENSORED = {"0", "no", "n", "false", "alive", "censored", "living"}
-_EVENTS = {"1", "yes", "y", "true", "dead", "death", "died", "deceased", "event"}
 _TERMLESS = "has only one level that can be named, and so yields no term"
 FIELDS = {name: name for name in (*Glm.model_fields, *Survival.model_fields) if name not in ("version", "ties")}
 FIELDS |= {"reference": "references", "range": "bounds"}
@@ -34,6 +33,7 @@ class Specification:
         site_effects: whether each site gets an intercept. They are added once the clients are known.
         grid: the times at which survival curves are estimated; empty takes them from the files or the schema.
         main_input: the input that results lead with. It does not affect the fit.
+        chooses_references: whether a category without a reference level gets a natural or a common one.
     """
 
     family: str | None = None
@@ -51,6 +51,7 @@ class Specification:
     robust: bool = False
     grid: Sequence[float] = ()
     main_input: str | None = None
+    chooses_references: bool = True
 
     def matched_with(self, names: Collection[str]) -> Self:
         """Return the same with its columns spelled as in `names`."""
@@ -72,12 +73,6 @@ class Specification:
         if self.exposure:
             return "poisson"
         return "binomial" if has_classes else "gaussian"
-
-
-def split_level(text: str, names: Collection[str]) -> tuple[str, str | None]:
-    """Return the column and the level of COLUMN=LEVEL. A column's name may contain the sign too."""
-    name, equals, level = text.partition("=")
-    return (name, level) if equals and text not in names else (text, None)
 
 
 def specify_table(
@@ -118,9 +113,9 @@ def _specify_survival(content: dict[str, Any], asked: Specification, names: Coll
 
 
 def _guess_event(name: str, levels: Sequence[str]) -> str:
-    for event, other in (levels, levels[::-1]):
-        if event.lower() in _EVENTS and other.lower() in _CENSORED:
-            return event
+    event = find_event(levels)
+    if event is not None:
+        return event
     raise RequestError("event", f"which of {levels[0]!r} and {levels[1]!r} is the event? Give it as {name}=LEVEL")
 
 

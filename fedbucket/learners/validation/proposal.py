@@ -170,7 +170,7 @@ def propose_validation(
         if table.version > 1 and table.person is None:
             table = table.model_copy(update={"person": proposal.table.person})
     else:
-        numbers = {name: {"kind": "numeric"} for name, kind in request.kinds.items() if kind == "numeric"}
+        numbers = {name: sites.describe_number(name) for name, kind in request.kinds.items() if kind == "numeric"}
         table = table_for_predictions(request, content | {"columns": columns | numbers})
         rare_levels = {name: count for name, count in proposal.rare_levels.items() if name in table.columns}
     doubtful = {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns}

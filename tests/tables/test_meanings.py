@@ -1,0 +1,144 @@
+"""A proposal keeps what typed files declare, and reads events and reference levels as their users mean them."""
+
+from collections import Counter
+from datetime import timedelta
+
+import numpy as np
+import pandas as pd
+import pyreadstat
+import pytest
+
+from fedbucket.exchange.errors import RequestError
+from fedbucket.exchange.settings import FileFormat, Numeric
+from fedbucket.exchange.settings.releases import required_version
+from fedbucket.learners.proposals.prediction import PredictionRequest
+from fedbucket.learners.proposals.request import Scope
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.proposal import RegressionRequest
+from fedbucket.models.frames import frame_blocks
+from fedbucket.scaffold.trial import draft_trial
+from fedbucket.tables.checking import check
+from fedbucket.tables.columns import read_split
+from fedbucket.tables.levels import arrange_levels, find_event
+from fedbucket.tables.numeric_dates import describe_numeric_dates
+from fedbucket.tables.parsing import parse_raw
+from fedbucket.tables.raw import TypedCells
+from fedbucket.tables.sources import RawBlock, Source
+
+ROWS = 600
+DAYS = np.arange(1.0, ROWS + 1)
+GLM = RegressionRequest()
+
+
+@pytest.fixture
+def draft(tmp_path):
+    def draft(request=GLM, scope=None, **columns):
+        frame = pd.DataFrame({"x": np.arange(ROWS) % 17 / 2, "y": np.arange(ROWS) % 3 == 0} | columns)
+        frame.to_parquet(tmp_path / "a.parquet", row_group_size=250)
+        return draft_trial(tmp_path / "study", [tmp_path / "a.parquet"], request, scope or Scope())
+
+    return draft
+
+
+@pytest.mark.parametrize("unit", ["s", "ms", "us", "ns"])
+def test_a_duration_is_read_in_days_whatever_its_ticks(draft, tmp_path, unit):
+    stay = pd.to_timedelta(DAYS, unit="D").astype(f"timedelta64[{unit}]")
+    settings = draft(RegressionRequest(time="stay", event="y"), stay=stay).settings
+    converted = Source.of(tmp_path / "a.parquet", FileFormat(columns={"stay": {"factor": 1e-9}}))
+    assert read_split(converted, settings.table).training.values["stay"].tolist() == DAYS.tolist()
+    assert 400 < settings.table.survival.grid[-1] < 800
+    assert required_version(settings) == "0.4.0"
+
+
+def test_a_study_without_the_setting_reads_ticks_as_before_and_check_finds_that(draft, tmp_path):
+    table = draft(stay=pd.to_timedelta(DAYS, unit="D").astype("timedelta64[s]")).settings.table
+    earlier = table.model_copy(update={"columns": table.columns | {"stay": Numeric(kind="numeric")}})
+    assert read_split(tmp_path / "a.parquet", earlier).training.values["stay"][0] == 86_400
+    assert check(tmp_path / "a.parquet", earlier).raw_durations == ("stay",)
+    assert check(tmp_path / "a.parquet", table).raw_durations == ()
+
+
+def test_frames_and_workbook_cells_give_the_same_days(draft):
+    table = draft(stay=pd.to_timedelta(DAYS % 2, unit="D")).settings.table
+    frame = pd.DataFrame({"x": 1, "stay": pd.to_timedelta([36, None, 48], unit="h")})
+    cells = RawBlock({"stay": TypedCells([timedelta(hours=36), "", 2.0])}, "")
+    for block in (next(frame_blocks(table, frame)), parse_raw(table.columns, cells, FileFormat())):
+        np.testing.assert_array_equal(block["stay"].values, [1.5, np.nan, 2])
+
+
+def test_a_duration_cannot_be_labelled_with_another_unit(draft):
+    with pytest.raises(RequestError, match="read in days"):
+        draft(scope=Scope(units={"stay": "months"}), stay=pd.to_timedelta(DAYS, unit="D"))
+
+
+def test_declared_levels_keep_their_order_but_rare_ones_stay_unpublished(draft):
+    order = ["unused", "low", "secret", "medium", "high"]
+    trial = draft(
+        dose=pd.Categorical(np.repeat(["high", "secret", "low", "medium"], [300, 3, 97, 200]), order, ordered=True),
+        ward=pd.Categorical(np.arange(ROWS) % 4),
+        seen=pd.Timestamp("2020-01-01", tz="Europe/Paris") + pd.to_timedelta(DAYS, unit="D"),
+    )
+    columns = trial.settings.table.columns
+    assert columns["dose"].levels == ("low", "medium", "high")
+    assert columns["dose"].reference is None
+    assert columns["ward"].levels == ("0", "1", "2", "3")
+    assert columns["seen"].kind == "date"
+
+
+def test_value_labels_follow_their_codes(tmp_path):
+    frame = pd.DataFrame({"dose": DAYS % 3, "y": DAYS % 2})
+    labels = {"dose": {0: "low", 1: "medium", 2: "high"}, "y": {0: "yes", 1: "no"}}
+    pyreadstat.write_sav(frame, tmp_path / "a.sav", variable_value_labels=labels)
+    table = draft_trial(tmp_path / "study", [tmp_path / "a.sav"], GLM, Scope()).settings.table
+    assert table.columns["dose"].levels == ("low", "medium", "high")
+    assert table.positive_class == "yes"
+
+
+def test_the_orders_of_several_files_are_merged_unless_they_conflict():
+    assert arrange_levels(["", "a", "b", "c"], [["b", "a"], ["C", "B"]]) == ["c", "b", "a", ""]
+    assert arrange_levels(["a", "b"], [["b", "a"], ["a", "b"]]) is None
+
+
+@pytest.mark.parametrize(
+    "pair", ["case/control", "Died/Survived", "abnormal/normal", "MI/no MI", "non-survivor/survivor", "AD/control"]
+)
+def test_the_event_of_a_known_pair_is_found_in_either_order(pair):
+    levels = pair.split("/")
+    assert find_event(levels) == find_event(levels[::-1]) == levels[0]
+
+
+@pytest.mark.parametrize("request_", [GLM, PredictionRequest()])
+@pytest.mark.parametrize(("target", "event"), [("y", "case"), ("Y=Control", "control")])
+def test_every_model_is_of_the_event(draft, request_, target, event):
+    table = draft(request_, Scope(target), y=np.tile(["case", "control"], ROWS // 2)).settings.table
+    assert table.positive_class == table.classes[1] == event
+
+
+@pytest.mark.parametrize(("target", "message"), [("y=maybe", "'false' or 'true'"), ("x=1", "two classes")])
+def test_an_impossible_event_is_refused(draft, target, message):
+    with pytest.raises(RequestError, match=message):
+        draft(PredictionRequest(), Scope(target))
+
+
+@pytest.mark.parametrize(
+    ("sizes", "reference"),
+    [
+        ({"asian": 30, "black": 170, "white": 400}, "white"),
+        ({"drug": 400, "placebo": 200}, "placebo"),
+        ({"current": 300, "former": 200, "never": 100}, "never"),
+        ({"I": 100, "II": 300, "III": 200}, "I"),
+        ({"I": 20, "II": 380, "III": 200}, "II"),
+        ({"40-59": 300, "60+": 200, "<40": 100}, "<40"),
+        ({"no": 30, "yes": 570}, "no"),
+    ],
+)
+def test_the_reference_is_natural_or_common(draft, sizes, reference):
+    table = draft(level=np.repeat(list(sizes), list(sizes.values()))).settings.table
+    assert table.columns["level"].levels[Design(table).reference_of("level")] == reference
+
+
+def test_numbers_that_look_like_dates_get_a_hint(draft):
+    doubts = draft(seen=44_000 + DAYS % 90, sent=1.7e9 + 86_399 * DAYS).proposal.doubtful
+    assert "serial dates" in doubts["seen"]
+    assert "seconds since 1970" in doubts["sent"]
+    assert describe_numeric_dates("income", Counter(20_000 + 60 * DAYS)) is None
