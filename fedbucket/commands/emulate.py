@@ -17,6 +17,7 @@ from fedbucket.emulators.azure_tools import require_azure_tools
 from fedbucket.emulators.run_folder import EmulatedRun, claim_folder
 from fedbucket.exchange.endings import ending
 from fedbucket.exchange.statement import SCRATCH_LEDGERS
+from fedbucket.report.study_notices import add_study_notices
 from fedbucket.results.stored_notices import read_notices
 from fedbucket.runs.folder import read_folder
 
@@ -94,7 +95,7 @@ def _describe_end(local: "LocalCloud", run: EmulatedRun, summary: dict[str, Any]
         yield f"{settings.name}: {ending(summary['rounds'], summary['finished']['reason'])}"
         if summary["warning"]:
             yield f"warning: {summary['warning']}"
-        yield from format_notices(read_notices(summary))
+        yield from format_notices(add_study_notices(settings, read_notices(summary)))
         if settings.guarantee is not None:
             yield SCRATCH_LEDGERS
         yield f"  Model    {_format_path(run.model)}"

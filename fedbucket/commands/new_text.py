@@ -15,7 +15,7 @@ from fedbucket.consortium.preparation import PreparedStudy
 from fedbucket.exchange.settings import FederationSettings, read_federation
 from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.learners.proposals.request import ModelRequest
-from fedbucket.operations.study_notices import list_study_notices
+from fedbucket.report.study_notices import list_study_notices
 from fedbucket.scaffold.templates import DP_SGD, Kind
 from fedbucket.tables.proposal import FEWEST_PERSONS, Proposal
 from fedbucket.wording import count, some

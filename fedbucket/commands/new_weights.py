@@ -6,14 +6,14 @@ from string import ascii_lowercase
 
 import click
 
-from fedbucket.client.privacy.noise_level import describe_site_noise, list_noise_warnings
+from fedbucket.client.privacy.noise_level import describe_site_noise
 from fedbucket.commands.brief import describe_privacy, echo_lines, format_command, format_notices, format_summary
 from fedbucket.commands.terminal import FILE, plain_errors
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.settings.external import INITIAL_WEIGHTS
 from fedbucket.exchange.weights import layout
-from fedbucket.operations.study_notices import list_study_notices
+from fedbucket.report.study_notices import list_study_notices
 from fedbucket.scaffold import DEFAULT_SITES
 from fedbucket.scaffold.external import DEFAULT_CLIP_NORM, DEFAULT_ROUNDS, ExternalRequest, write_external_federation
 from fedbucket.wording import count, some
@@ -100,8 +100,12 @@ def _describe(path: Path, settings: FederationSettings) -> Iterator[str]:
         f"Created {settings.name}: {count(settings.rounds, 'round')} of your own training", fields
     )
     if settings.guarantee is not None:
-        notices = [Notice("excess-noise", describe_site_noise(settings, dimension))]
-        notices += [*list_noise_warnings(settings, dimension), *list_study_notices(settings)]
+        notices, site_noise = (
+            [*list_study_notices(settings, weights=dimension)],
+            describe_site_noise(settings, dimension),
+        )
+        if all(notice.detail != site_noise for notice in notices):
+            notices.insert(0, Notice("excess-noise", site_noise))
         if any(name.endswith(("running_var", "moving_variance")) for name in weights):
             negative = "Noise can make the variances of batch normalisation negative."
             notices.append(Notice("excess-noise", negative, remedy="Use group normalisation."))

@@ -12,6 +12,7 @@ from fedbucket.console.client_health import ClientState, describe_client
 from fedbucket.console.pages import current_party, render, render_document, show_document
 from fedbucket.consortium.member_access import is_waiting, open_member, read_own_decision, study_store
 from fedbucket.consortium.overview import StudyDetails, describe_rejections, read_details, read_own_part
+from fedbucket.consortium.review_notices import warn_of_custom_code
 from fedbucket.consortium.review_summary import name_kind
 from fedbucket.consortium.status_text import list_notes
 from fedbucket.consortium.study_text import describe_study
@@ -20,12 +21,13 @@ from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.kinds import kind_of
-from fedbucket.operations.study_notices import list_study_notices
+from fedbucket.operations.start import count_initial_weights
 from fedbucket.report.bucket import read_bucket
 from fedbucket.report.decisions import describe_standing
 from fedbucket.report.page import describe_page
 from fedbucket.report.recorded import Recorded
 from fedbucket.report.serving import render_recorded
+from fedbucket.report.study_notices import list_study_notices
 from fedbucket.results.comparison import metric_order
 from fedbucket.runs import export
 from fedbucket.runs.lookup import model_file
@@ -102,6 +104,10 @@ def _read_progress(name: str) -> dict[str, Any]:
     settings, view = read_settings(store, name), Watch(store, name, None).poll()
     status, details = view.status, read_details(store, name, None)
     rejected = read_own_part(party.client_file, store, name).rejected if party.is_member else {}
+    notices = [
+        *list_study_notices(settings, weights=count_initial_weights(store, settings)),
+        *warn_of_custom_code(settings),
+    ]
     return {
         "settings": settings,
         "status": status,
@@ -110,9 +116,7 @@ def _read_progress(name: str) -> dict[str, Any]:
         "notes": [*list_notes(status), *describe_rejections(rejected), *_describe_progress(view)],
         "standings": {standing.client: describe_standing(standing) for standing in status.decisions},
         "answers": {answer.client: answer for answer in status.answers},
-        "sections": {"Warnings": list_study_notices(settings), **describe_study(settings, brief=True)}
-        if settings.study
-        else {},
+        "sections": {"Warnings": notices, **describe_study(settings, brief=True)} if settings.study else {},
         "has_results": bool(status.finished and status.round),
         "kind": name_kind(settings),
         "has_model": kind_of(settings).has_model,

@@ -41,7 +41,7 @@ class Row:
     def has_warning(self) -> bool:
         """Whether the first note counts its warnings."""
         findings = self.details.findings
-        return bool(self.details.study.terms_warning or (findings and findings.answer and findings.warnings))
+        return bool(self.details.study.terms_warning or (findings and findings.warnings))
 
     @property
     def name(self) -> str:

@@ -16,17 +16,15 @@ from fedbucket.client.studies.tasks import find_task, installed_here, list_task_
 from fedbucket.client.table_choice import find_table_name
 from fedbucket.consortium.member_access import is_deployed
 from fedbucket.deployment.sites import open_site
-from fedbucket.exchange import keys
 from fedbucket.exchange.errors import ConsentRefused, FedbucketError, StoreError
 from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table
 from fedbucket.exchange.statement import NOT_NOISED
-from fedbucket.exchange.weights.file import open_weights
 from fedbucket.exchange.weights.layout import layout_of
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.site import SiteAccess
 from fedbucket.operations.preflight import Outcome, Preflight, run_preflight
-from fedbucket.operations.start import first_model
+from fedbucket.operations.start import count_initial_weights, first_model
 from fedbucket.operations.table_check import check_table, describe_counts
 from fedbucket.tables.file_section import place_headings
 from fedbucket.tables.fitness import assess
@@ -99,13 +97,16 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         repeats = _warn_of_repeats(client, folder, settings, Path(cache)) if is_read else []
     details = [*checks.details, *(preflight.describe() if preflight else ())]
     notices = [*checks.notices, *repeats, *(_list_task_notices(preflight) if preflight else ())]
+    weights = _count_proposed_weights(member, settings)
+    if weights is None and preflight and preflight.outcome == "passed":
+        weights = _count_task_weights(settings, task_path)
     return replace(
         checks,
         task_problem=_check_task(member, settings),
         details=[place_headings(detail, table) for detail in details],
         preflight=preflight.outcome if preflight else None,
         notices=[replace(notice, detail=place_headings(notice.detail, table)) for notice in notices],
-        weights=_count_task_weights(settings, task_path) if preflight and preflight.outcome == "passed" else None,
+        weights=weights,
     )
 
 
@@ -117,11 +118,10 @@ def _count_task_weights(settings: FederationSettings, task: Path | None) -> int 
 
 
 def _count_proposed_weights(member: Member, settings: FederationSettings) -> int | None:
-    if settings.guarantee is None or is_deployed(member, settings.name):  # its approvers cannot read the parent bucket
+    if settings.uses_sums or is_deployed(member, settings.name):  # its approvers cannot read the parent bucket
         return None
     with suppress(FedbucketError):
-        initial = open_weights(member.open_parent(settings.name), str(keys.InitialModel(settings.name)))
-        return sum(tensor.count for tensor in initial.layout.floating)
+        return count_initial_weights(member.open_parent(settings.name), settings)
     return None
 
 

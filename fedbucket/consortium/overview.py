@@ -15,26 +15,28 @@ from fedbucket.client.studies.approvals import find_approval
 from fedbucket.client.studies.member import Member
 from fedbucket.consortium.balances import Balance, list_studies_without_dp, read_balance, read_balances
 from fedbucket.consortium.member_access import open_member, read_own_decision, study_store
+from fedbucket.consortium.review_notices import warn_of_custom_code
 from fedbucket.consortium.table_review import describe_changes, review_table
 from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import Opening, list_studies
 from fedbucket.exchange.documents import find
 from fedbucket.exchange.endings import AS_INTENDED, ending
-from fedbucket.exchange.errors import FedbucketError, NotFound, SettingsError, UpgradeNeeded
+from fedbucket.exchange.errors import FedbucketError, NotFound, UpgradeNeeded
 from fedbucket.exchange.keys import consortium_of
+from fedbucket.exchange.notices import list_warning_texts
 from fedbucket.exchange.public import list_federations, newest_model, read_rejections, read_settings
 from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings, read_client
 from fedbucket.exchange.stores import Store, exists, open_store
-from fedbucket.operations.study_notices import list_study_notices
+from fedbucket.operations.start import count_initial_weights
 from fedbucket.report.bucket import read_assessment
 from fedbucket.report.decisions import list_exceptions
-from fedbucket.report.lines import privacy_of
-from fedbucket.report.reader import read_findings, state_privacy
+from fedbucket.report.reader import read_findings
+from fedbucket.report.study_notices import list_study_notices
 from fedbucket.report.text import mark_notices, one_line
 from fedbucket.results.study import StudyResult
 from fedbucket.runs.client_buckets import is_client_file
 from fedbucket.runs.watch import status_of
-from fedbucket.wording import count, ranges
+from fedbucket.wording import count, ranges, sentence
 
 State = Literal[
     "not started",
@@ -86,7 +88,7 @@ class StudyDetails:
     """A federation's entry, with what it was made from. A part is None if it could not be read.
 
     Attributes:
-        findings: of a finished study that is fitted from sums.
+        findings: of a finished study.
         proposed_at: seconds since 1970, by the store's clock.
         upgrade: the error of a study that needs a later version.
     """
@@ -183,8 +185,8 @@ def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
     table = settings.study.table if settings.study else None
     result = _describe_result(status, findings)
     study = Study(name, _state(status), status.round, status.rounds, result, rejected=rejected, table=table)
-    if findings is None or findings.answer is None:
-        study = replace(study, terms_warning=_mark_terms(settings))
+    if findings is None:
+        study = replace(study, terms_warning=_mark_terms(store, settings))
     return StudyDetails(study, settings, status, findings, proposed_at)
 
 
@@ -297,19 +299,21 @@ def _read_codes(store: Store, name: str, client: str) -> dict[int, str]:
     return {round_: str(code) for round_, code in read_rejections(store, name, client).items()}
 
 
-def _mark_terms(settings: FederationSettings) -> str | None:
+def _mark_terms(store: Store, settings: FederationSettings) -> str | None:
+    if settings.study is None:
+        return None
     try:
-        notices = list_study_notices(settings) if settings.study else ()
-    except SettingsError as error:  # such as a table that is too wide for its model
+        notices = list_study_notices(settings, weights=count_initial_weights(store, settings))
+    except FedbucketError as error:  # such as a table that is too wide for its model
         return str(error)
-    return f"{count(len(notices), 'warning')} on its terms" if notices else None
+    warnings = list_warning_texts([*notices, *warn_of_custom_code(settings)])
+    return f"{count(len(warnings), 'warning')} on its terms" if warnings else None
 
 
 def _read_findings(store: Store, settings: FederationSettings, status: Status) -> StudyResult | None:
-    if status.outcome is None or not settings.uses_sums:
+    if status.outcome is None or not status.round:
         return None
-    findings = read_findings(settings, read_assessment(store, settings, status.round), status.outcome.fitted)
-    return replace(findings, notices=(*findings.notices, *state_privacy(privacy_of(settings), settings).notices))
+    return read_findings(settings, read_assessment(store, settings, status.round), status.outcome.fitted)
 
 
 def _describe_result(status: Status, findings: StudyResult | None) -> str | None:
@@ -318,6 +322,8 @@ def _describe_result(status: Status, findings: StudyResult | None) -> str | None
     if findings is not None and findings.answer is not None:
         marks = "; ".join(mark_notices(findings.notices))
         parts.insert(0, one_line(str(findings.answer)).removesuffix(".") + (f" ({marks})" if marks else ""))
+    elif findings is not None:
+        parts.insert(0, sentence("; ".join(mark_notices(findings.notices))))
     if outcome := status.outcome:
         parts = [ending(outcome.rounds, outcome.reason), *parts, outcome.warning or ""]
     return ". ".join(filter(None, parts)) or None

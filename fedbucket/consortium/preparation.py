@@ -22,7 +22,7 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.sums.plans import forecast_study
 from fedbucket.operations import start as starting
-from fedbucket.operations.study_notices import list_setting_notices, list_study_notices
+from fedbucket.report.study_notices import list_setting_notices, list_study_notices
 from fedbucket.scaffold.trial import Trial, draft_trial
 from fedbucket.tables.proposal import Proposal
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 
-from fedbucket.client.privacy.noise_level import list_noise_warnings
 from fedbucket.client.studies.budgets import compute_total_epsilon
 from fedbucket.consortium.protection import list_weakenings
 from fedbucket.consortium.review import Review
@@ -11,7 +10,7 @@ from fedbucket.exchange.approved_rounds import count_rounds_for_model
 from fedbucket.exchange.notices import Notice, without_repeats
 from fedbucket.exchange.promise import TotalEpsilon
 from fedbucket.exchange.settings import FederationSettings
-from fedbucket.operations.study_notices import list_study_notices
+from fedbucket.report.study_notices import list_study_notices
 from fedbucket.results.rounding import round_epsilon
 from fedbucket.wording import some
 
@@ -27,8 +26,7 @@ def list_review_notices(review: Review) -> tuple[Notice, ...]:
     weights = review.checks.weights if review.checks else None
     return without_repeats(
         [
-            *list_study_notices(review.settings, total=review.total),
-            *(list_noise_warnings(review.settings, weights) if weights else ()),
+            *list_study_notices(review.settings, total=review.total, weights=weights),
             *warn_of_custom_code(review.settings),
             *([_NOT_IN_FUNCTIONS] if review.settings.is_external and review.is_deployed else []),
             *_list_table_notices(review),

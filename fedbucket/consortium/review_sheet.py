@@ -6,13 +6,13 @@ from pathlib import Path
 
 from fedbucket import __version__
 from fedbucket.consortium.review import Review
-from fedbucket.consortium.review_notices import list_review_notices
+from fedbucket.consortium.review_notices import list_review_notices, warn_of_custom_code
 from fedbucket.consortium.review_text import describe_decision, format_time, list_sections
 from fedbucket.consortium.study_text import describe_coordinator, describe_study
 from fedbucket.exchange.notices import FOLDED_ON_SHEET, Notice, without_repeats
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.files import replacing
-from fedbucket.operations.study_notices import list_study_notices
+from fedbucket.report.study_notices import list_study_notices
 
 _POINTS = {2700: 9.5, 3700: 8.5}  # the largest type that fits so many characters on A4 or Letter
 _SMALLEST_POINTS = 7.5
@@ -43,7 +43,7 @@ def write_draft_sheet(
     """Write the sheet of a study that is not proposed yet, for an ethics board. It needs no member and no data."""
     sections: Sections = {
         "Draft": [_DRAFT],
-        "Warnings": list_study_notices(draft),
+        "Warnings": [*list_study_notices(draft), *warn_of_custom_code(draft)],
         "Purpose": [f"“{purpose}”" if purpose else "Not stated."],
         "Parties": [f"{describe_coordinator(coordinator)} It receives the updates. Every member can read the models."],
         **describe_study(draft, brief=True),

@@ -18,7 +18,7 @@ from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.exchange.settings.client import DEFAULT_TABLE
 from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.learners.kinds import kind_of
-from fedbucket.operations.study_notices import list_study_notices
+from fedbucket.report.study_notices import list_study_notices
 from fedbucket.results.rounding import format_percent, format_spent
 from fedbucket.wording import count, full_stop, some
 

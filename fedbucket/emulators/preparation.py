@@ -12,7 +12,7 @@ from fedbucket.local.federation import create_ledgers
 from fedbucket.local.pool import Pool
 from fedbucket.local.preflight import check_clients, refuse_differing_copies
 from fedbucket.operations.start import check_noise, describe_learned_columns, describe_noise_level
-from fedbucket.operations.study_notices import list_setting_notices, list_study_notices
+from fedbucket.report.study_notices import list_launch_notices
 from fedbucket.runs.folder import FederationFolder, RunFolder
 
 
@@ -42,13 +42,10 @@ def prepare_run(
             if federation.local.test is not None:
                 pool.call("check_test_set")
             model = pool.call("first_model", init.resolve() if init else None)
-    excess_noise = check_noise(settings, model)
-    noise_level = None if excess_noise else describe_noise_level(settings, model)  # it would repeat the warnings
-    for text in filter(None, [describe_learned_columns(settings), noise_level]):
+    for text in filter(None, [describe_learned_columns(settings), describe_noise_level(settings, model)]):
         note(text)
-    for notice in (*excess_noise, *list_setting_notices(settings), *list_study_notices(settings)):
-        if notice.severity != "danger":  # the results state the lack of privacy, once
-            note(notice.line)
+    for notice in (*check_noise(settings, model), *list_launch_notices(settings)):
+        note(notice.line)
     return federation, model
 
 

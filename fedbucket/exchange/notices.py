@@ -1,6 +1,7 @@
 """What a person must be told about a study, as a typed value from where it arises to where it is shown.
 
-Every output shows every notice whole, whatever its limit on length. `FOLDED_ON_SHEET` lists the only exceptions.
+Every output shows every notice whole, whatever its limit on length. `FOLDED_ON_SHEET` and `FOLDED_IN_RESULTS` list the
+exceptions. What a member finds in its own data or budget is shown to that member, and never sent.
 """
 
 from collections.abc import Iterable, Mapping
@@ -103,6 +104,12 @@ FOLDED_ON_SHEET: Mapping[str, str] = dict.fromkeys(
     "the detail quotes the member's rows without noise, and the sheet goes to people who may not see these",
 )
 """Why the approval sheet has only the sentence and the remedy of a notice, by its code."""
+
+FOLDED_IN_RESULTS: Mapping[str, str] = {
+    "no-privacy": "every result states that as its privacy, and an output states privacy once",
+    "custom-code": "it asks a member to review code before approving, and says nothing about the result",
+}
+"""Why results leave out a notice that every member's review has, by its code."""
 
 
 @dataclass(frozen=True)

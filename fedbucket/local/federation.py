@@ -33,7 +33,7 @@ from fedbucket.local.executor import Executor, Outcome, cores
 from fedbucket.local.notifying_store import NotifyingStore
 from fedbucket.local.preflight import check_clients
 from fedbucket.local.progress import Progress
-from fedbucket.operations.start import describe_differences, describe_noise_level
+from fedbucket.operations.start import check_noise, describe_differences, describe_noise_level
 from fedbucket.runs.folder import FederationFolder, RunFolder
 from fedbucket.runs.journal import Journal
 
@@ -113,6 +113,8 @@ class LocalFederation:
                 model = init or self._pool.call("first_model")
                 if noise_level := describe_noise_level(settings, model):
                     self._progress.note(noise_level)
+                for notice in check_noise(settings, model):
+                    self._progress.note(notice.line)
                 self._run.check_capacity(self._disk_limit.estimate_peak_bytes(settings, len(model)))
                 self._pool.fit(len(model), base=max(0, weight_bytes - len(model)))
                 self._open_ledgers()

@@ -23,6 +23,7 @@ def check_clients(pool: Executor, roster: Sequence[str]) -> int:
     jobs = {client: pool.submit("check", client) for client in roster}
     models: dict[str, PreflightResult] = {}
     failed: dict[str, list[str]] = {}
+    noted: dict[str, list[str]] = {}
     for client, job in jobs.items():
         try:
             models[client] = value_of(job)
@@ -30,7 +31,9 @@ def check_clients(pool: Executor, roster: Sequence[str]) -> int:
             failed.setdefault(str(error), []).append(client)
             continue
         for note in models[client].notes:
-            log.warning("%s: %s", client, note)
+            noted.setdefault(note, []).append(client)
+    for note, clients in noted.items():
+        log.warning("%s: %s", series(clients), note)
     mistakes = [f"{series(clients)}: {error}" for error, clients in failed.items()] or _compare_models(models)
     if mistakes:
         raise RunStopped("\n".join([*mistakes, "The run did not start. Fix the errors above and rerun."]))

@@ -20,7 +20,7 @@ from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import find
-from fedbucket.exchange.notices import without_repeats
+from fedbucket.exchange.notices import Notice, without_repeats
 from fedbucket.exchange.records import Best, Finished
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import ANY_SIZE
@@ -35,7 +35,7 @@ from fedbucket.local.row_counts import count_local_rows
 from fedbucket.local.tuning import is_near_constant, measure_gradients
 from fedbucket.report import page
 from fedbucket.report.lines import day, privacy_of
-from fedbucket.results.stored_notices import store_notices
+from fedbucket.results.stored_notices import read_notices, store_notices
 from fedbucket.runs.folder import FederationFolder, RunFolder
 from fedbucket.runs.journal import is_measurable, read_rounds
 
@@ -80,7 +80,9 @@ def write_results(
         summary |= count_local_rows(federation, run, finished.round)
     if ending.learned and not settings.uses_sums:
         summary |= measure_gradients(pool, settings, finished.round) | {"near_constant": is_near_constant(summary)}
-    summary |= _check_tasks(federation, pool)
+    task_notices = _check_tasks(federation, pool)
+    if task_notices:
+        summary |= store_notices([*task_notices, *read_notices(summary)])
     if (best := find(run.parent, str(keys.Best(settings.name)), Best)) is not None:
         run.best_model.write_bytes(run.parent.read(best.model, limit=ANY_SIZE))
         summary["best"] = best.model_dump(include={"round", "metric", "value"}) | {"file": run.best_model.name}
@@ -103,18 +105,17 @@ def write_report(run: RunFolder) -> None:
     run.report.write_text(page.render(summary, read_rounds(run.rounds)), encoding="utf-8")
 
 
-def _check_tasks(federation: FederationFolder, pool: Executor) -> dict[str, Any]:
+def _check_tasks(federation: FederationFolder, pool: Executor) -> tuple[Notice, ...]:
     """Return the notices of custom tasks that void an example's ε or spoil the model, from their largest clients."""
     settings = federation.settings
     if settings.uses_sums or settings.guarantee is None or settings.is_external:
-        return {}
+        return ()
     by_size = sorted(settings.roster, key=lambda client: settings.declared(client).examples)
     by_task = {consent.agreed(federation.clients[client], settings.name).task: client for client in by_size}
     clients = [client for task, client in by_task.items() if task not in BUILT_IN]
     found = [pool.call("row_dependence", client) for client in clients if settings.guarantee.unit == "example"]
     found += [notice for client in clients for notice in pool.call("model_notices", client)]
-    notices = without_repeats(filter(None, found))
-    return store_notices(notices) if notices else {}
+    return without_repeats(filter(None, found))
 
 
 def _read_finished(run: RunFolder, settings: FederationSettings) -> Finished:

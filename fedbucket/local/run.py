@@ -20,7 +20,6 @@ from fedbucket.exchange.settings import ClientSettings, FederationSettings
 from fedbucket.exchange.stores import exists
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.learners.kind import Functions
-from fedbucket.learners.sums.plans import unused_settings, warn_of_superseded
 from fedbucket.local.delivery import Chaos, Queue
 from fedbucket.local.executor import Executor
 from fedbucket.local.federation import LocalFederation
@@ -33,7 +32,7 @@ from fedbucket.local.simulation import MemoryRun
 from fedbucket.local.simulator import Simulator
 from fedbucket.operations.retention import list_working_files, remove_files
 from fedbucket.operations.start import describe_learned_columns
-from fedbucket.operations.study_notices import list_study_notices
+from fedbucket.report.study_notices import list_launch_notices
 from fedbucket.runs.folder import FederationFolder, RunFolder, read_folder
 from fedbucket.runs.journal import read_rounds
 from fedbucket.runs.lock import lock_run
@@ -104,13 +103,7 @@ def run_federation(
     run.private.chmod(0o700)  # also for a run that an earlier version started
     share_accountant_cache(run.accounting)
     progress = Progress(show, settings.total_rounds)
-    if learned := describe_learned_columns(settings):
-        progress.note(learned)
-    for warning in unused_settings(settings):
-        log.warning("warning: %s", warning)
-    for notice in () if has_started else (*warn_of_superseded(settings), *list_study_notices(settings)):
-        if notice.severity != "danger":  # the results state the lack of privacy, once
-            progress.note(notice.line)
+    _print_launch_notes(settings, progress, has_started)
     is_variant = path != Path("runs", settings.name).resolve()
     if settings.guarantee is not None and is_variant and not has_started and not charge_ledgers:
         progress.note("this run has its own privacy ledgers: the ε of all runs on the same data adds up")
@@ -124,6 +117,17 @@ def run_federation(
         for state in map(run.state, settings.roster):  # last, because the baselines use the embeddings
             remove_files(state, list_working_files(state, settings.name).get(settings.name, []))
         return run, summary
+
+
+def _print_launch_notes(settings: FederationSettings, progress: Progress, has_started: bool) -> None:
+    learned = describe_learned_columns(settings)
+    if learned:
+        progress.note(learned)
+    for notice in list_launch_notices(settings):
+        if notice.code == "unused-settings":  # also in a quiet or resumed run, because a change has had no effect
+            log.warning("%s", notice.line)
+        elif not has_started:
+            progress.note(notice.line)
 
 
 def _require_named_state(folder: FederationFolder) -> tuple[ClientSettings, ...]:

@@ -7,10 +7,10 @@ from tempfile import TemporaryDirectory
 from fedbucket.aggregator import rounds
 from fedbucket.aggregator.studies import propose
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.client.privacy.noise_level import describe_noise, list_noise_warnings, refuse_unreachable_tolerance
+from fedbucket.client.privacy.noise_level import describe_noise_size, list_noise_warnings, refuse_unreachable_tolerance
 from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import list_member_lists
-from fedbucket.exchange.errors import DifferentContent, SettingsError
+from fedbucket.exchange.errors import DifferentContent, FedbucketError, SettingsError
 from fedbucket.exchange.model_file import read_model_file
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.public import read_settings
@@ -18,6 +18,7 @@ from fedbucket.exchange.settings import FederationSettings, differences
 from fedbucket.exchange.settings.releases import required_version
 from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
+from fedbucket.exchange.weights.file import open_weights
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.plans import describe_plan
 
@@ -67,13 +68,24 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
         if (mechanism := mechanism_of(settings, client)) is not None:
             mechanism.refuse_impossible_release(weights)
     refuse_unreachable_tolerance(settings, weights)
-    return describe_noise(settings, layout.count_floating(weights))
+    return describe_noise_size(settings, layout.count_floating(weights))
 
 
 def check_noise(settings: FederationSettings, model: bytes) -> list[Notice]:
     """Return why the noise will spoil a task's model of this size; raises as `describe_noise_level` does."""
     describe_noise_level(settings, model)
     return [] if settings.uses_sums else list_noise_warnings(settings, layout.count_floating(layout.load(model)))
+
+
+def count_initial_weights(store: Store, settings: FederationSettings) -> int | None:
+    """Return how many weights a proposed private task trains; None for another study, or if `store` lacks its model."""
+    if settings.guarantee is None or settings.uses_sums:
+        return None
+    try:
+        initial = open_weights(store, str(keys.InitialModel(settings.name)))
+    except FedbucketError:
+        return None
+    return sum(tensor.count for tensor in initial.layout.floating)
 
 
 def describe_absences(settings: FederationSettings) -> str:

@@ -12,12 +12,14 @@ from fedbucket.report import methods
 from fedbucket.report.baselines import present_comparison
 from fedbucket.report.ending import ending
 from fedbucket.report.facts import Run, read
+from fedbucket.report.lines import privacy_of
 from fedbucket.report.round_findings import is_incomplete, rounds_reading
+from fedbucket.report.study_notices import add_study_notices
 from fedbucket.results.exhibits import Exhibit, LinePlot, Table
 from fedbucket.results.flow import Flow, build_flow, read_counts
 from fedbucket.results.lenient import names
 from fedbucket.results.names import Names
-from fedbucket.results.privacy import NO_COLLUSION, Privacy, read_privacy
+from fedbucket.results.privacy import Privacy, read_privacy
 from fedbucket.results.rounding import LARGEST_UNSAFE, UNSAFE
 from fedbucket.results.stored_notices import read_notices
 from fedbucket.results.stored_tables import tables_in
@@ -36,17 +38,20 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
         InvalidDocument, SettingsError: a field of the summary is damaged.
     """
     run, settings = read(summary, rounds), read_settings(summary)
-    own = StudyResult("Federated model") if settings is None else read_findings(settings, summary, not run.is_unfitted)
+    own = (
+        StudyResult("Federated model")
+        if settings is None
+        else _read_own_findings(settings, summary, not run.is_unfitted)
+    )
     compared = present_comparison(run, summary)
     privacy = _qualify_guarantee(state_privacy(run.privacy, settings), own.notices)
     clipped = kind_of(settings).list_clipped_columns() if settings else []
+    notices = [*_list_run_warnings(run, own.flow is not None), *own.notices, *compared.notices, *privacy.notices]
     result = replace(
         own,
         answer=_choose_answer(run, own, compared),
         context=(*own.context, *_list_further(run, own, compared)) if run.finished else (),
-        notices=without_repeats(
-            [*_list_run_warnings(run, own.flow is not None), *own.notices, *compared.notices, *privacy.notices]
-        ),
+        notices=add_study_notices(settings, notices) if settings else without_repeats(notices),
         exhibits=(*own.exhibits, *compared.exhibits),
         details=(*own.details, *compared.details),
         methods=(
@@ -68,11 +73,17 @@ def read_settings(summary: Mapping[str, Any]) -> FederationSettings | None:
 
 
 def read_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fitted: bool = True) -> StudyResult:
-    """Return what a study's own rounds found, from the fields of `ModelKind.read_results`, with its flow of rows.
+    """Return what a study's own rounds found, from the fields of `ModelKind.read_results`, with all its notices.
 
     Args:
         is_fitted: whether a fitting round was completed. Otherwise there is no answer, and no method was applied.
     """
+    findings = _read_own_findings(settings, fields, is_fitted)
+    notices = (*findings.notices, *state_privacy(privacy_of(settings), settings).notices)
+    return replace(findings, notices=add_study_notices(settings, notices))
+
+
+def _read_own_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fitted: bool) -> StudyResult:
     result, stored = kind_of(settings).present(fields), tables_in(fields)
     if not is_fitted:
         result = replace(result, answer=None, context=(), methods=())
@@ -154,8 +165,6 @@ def state_privacy(stated: Mapping[str, Any], settings: FederationSettings | None
         return read_privacy(stated, units)
     true_bound = epsilon_of_both_totals(settings.guarantee) if can_cost_both_totals(settings) else None
     privacy = read_privacy(stated, units, true_bound)
-    if settings.secure_aggregation is not None and not settings.secure_aggregation.colluding:
-        privacy = replace(privacy, notices=(*privacy.notices, NO_COLLUSION))
     if settings.table is None or not settings.table.learned or not kind_of(settings).has_model:
         return privacy
     learned = f"The ranges and levels of {some(settings.table.learned)} were taken from the data, outside the guarantee"

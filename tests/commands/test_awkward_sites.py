@@ -9,12 +9,14 @@ import pandas as pd
 import pytest
 from click.testing import CliRunner
 
+import fedbucket
 from fedbucket.commands import main
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import read_federation
 from fedbucket.exchange.settings.releases import required_version
 from fedbucket.exchange.stores import open_store
 from fedbucket.local.simulator import Simulator
+from fedbucket.report.reader import read_result
 from fedbucket.tables.verdict import judge_table
 from tests.support.parties import DRAFT, Parties
 from tests.support.tables import NUMERIC, table_of
@@ -205,8 +207,12 @@ def test_the_noised_total_of_a_count_has_its_margin(cli):
 
 @pytest.mark.lengthy
 def test_a_withheld_level_causes_no_second_warning_about_the_intercept(cli):
-    frame = patients(rows=4000).assign(died=[0, 1, 1] * 1333 + [0], ward=["rare"] * 21 + ["a", "b"] * 1989 + ["a"])
-    cli(f"new study --model glm --target died --input ward --reference ward=a {write(a=frame)}")
-    printed = cli(f"run {DRAFTED} --no-baselines")
-    assert "No interval for ward: rare" in printed
-    assert "No interval for (intercept)" not in printed
+    frame = patients(rows=400).assign(died=[0, 1, 1] * 133 + [0], ward=["rare"] * 21 + ["a", "b"] * 189 + ["a"])
+    cli(f"new study --model glm --target died --input ward --reference ward=a --no-privacy {write(a=frame)}")
+    cli(f"run {DRAFTED} --no-baselines")
+    summary = fedbucket.open("runs/study").summary
+    reasons = {"(intercept)": "another term is withheld", "ward: rare": "too few rows"}  # noise would decide by chance
+    for each in summary["regression"]["coefficients"]:
+        each["withheld"] = reasons.get(each["term"])
+    withheld = [notice.sentence for notice in read_result(summary).notices if notice.code == "withheld"]
+    assert withheld == ["No interval for ward: rare."]

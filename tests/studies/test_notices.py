@@ -17,17 +17,18 @@ from fedbucket.console import member as member_pages
 from fedbucket.consortium import overview
 from fedbucket.consortium.local_checks import LocalChecks
 from fedbucket.consortium.preparation import PreparedStudy
-from fedbucket.exchange.notices import FOLDED_ON_SHEET, SEVERITIES, Notice
+from fedbucket.exchange.notices import FOLDED_IN_RESULTS, FOLDED_ON_SHEET, SEVERITIES, Notice
 from fedbucket.report import page
 from fedbucket.report.bucket import read_bucket
 from fedbucket.report.compared import compare
-from fedbucket.report.reader import read_result
+from fedbucket.report.reader import read_result, read_settings
 from fedbucket.report.recorded import Recorded
+from fedbucket.report.study_notices import list_study_notices
 from fedbucket.report.word import write_document
 from fedbucket.results.stored_notices import read_notices, store_notices
 from fedbucket.runs.folder import RunFolder
 from tests.console.visitor import COUNT, Visitor, finish
-from tests.support.member_folders import MemberFolders, run
+from tests.support.member_folders import PRIVACY, MemberFolders, run
 
 pytestmark = pytest.mark.lengthy
 
@@ -116,3 +117,44 @@ def test_stored_notices_keep_their_type_and_those_of_other_versions_their_text()
     assert read_notices(store_notices(NOTICES)) == tuple(NOTICES)
     other = {"model_warnings": ["Old."], "notices": [{"code": "unheard-of", "sentence": "New."}]}
     assert [notice.line for notice in read_notices(other)] == ["warning: New.", "warning: Old."]
+
+
+TASK = {
+    "model": "logistic",
+    "task": "classification",
+    "target": "ill",
+    "columns": {"ill": {"kind": "category", "levels": ["no", "yes"]}, "age": {"kind": "numeric", "range": [0, 100]}},
+}
+TERMS = {
+    "per-site": {"table": COUNT | {"per_site": True}},
+    "weak-epsilon": {"privacy": PRIVACY | {"epsilon": 11.0}},
+    "weak-fallback": {"privacy": PRIVACY | {"epsilon": 9.5}, "secure_aggregation": {}},
+    "no-collusion": {"secure_aggregation": {"colluding": 0}},
+    "open-metrics": {"table": TASK, "metrics": {"share": "open"}},
+}
+
+
+@pytest.mark.parametrize("code", TERMS)
+def test_what_a_review_says_about_the_terms_is_in_the_result_once(grove, code):
+    summary, rounds = read_bucket(grove.bucket, "grove.first")
+    summary["settings"] |= TERMS[code]
+    summary["settings"]["client"].append({"id": "cedar", "examples": 100})
+    summary["settings"]["round"]["quorum"] = 3
+    reviewed = {notice.code for notice in list_study_notices(read_settings(summary))}
+    reported = [notice.code for notice in read_result(summary, rounds).notices]
+    assert code in reviewed
+    assert reviewed - FOLDED_IN_RESULTS.keys() <= set(reported)
+    assert reported.count(code) == 1
+
+
+def test_noise_that_drowns_a_task_is_shown_from_its_proposal_to_its_report(tmp_path):
+    grove = MemberFolders(tmp_path)
+    grove.start(privacy=PRIVACY | {"epsilon": 0.001}, rounds=1, table=TASK)
+    assert "warning on its terms" in flatten(run("studies", grove.bucket.url).stdout)
+    for entry in grove.entries:
+        assert "Nothing will be learned" in flatten(grove.approve(entry.id).stdout)
+    grove.sweep("birch")
+    grove.step(3)
+    assert "warning in the report" in flatten(run("studies", grove.bucket.url).stdout)
+    assert "warning in the report" in flatten(read_page(Visitor(grove.bucket.url).overview().text))
+    assert "almost only noise" in read_page(page.render(*read_bucket(grove.bucket, "grove.first")))

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
@@ -54,16 +55,23 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
 
 
 def describe_noise(settings: FederationSettings, dimension: int) -> str | None:
+    """Return the field `privacy.noise` of a summary: the size of the noise, and the texts of its warnings."""
+    size = describe_noise_size(settings, dimension)
+    return size and " ".join([size, *map(str, list_noise_warnings(settings, dimension))])
+
+
+def describe_noise_size(settings: FederationSettings, dimension: int) -> str | None:
     """Return a sentence that compares a round's noise with a client's update; None if the noise is unknown."""
-    if (steps := find_step_noise(settings)) is not None:
-        return " ".join([steps.describe(dimension), *(f"Warning: {each}" for each in steps.list_warnings(dimension))])
-    if (found := estimate_noise_level(settings, dimension)) is None:
+    steps = find_step_noise(settings)
+    if steps is not None:
+        return steps.describe(dimension)
+    level = estimate_noise_level(settings, dimension)
+    if level is None:
         return None
-    message = (
+    return (
         f"On {dimension:,} weights the noise in the average of all {settings.asked} clients has an L2 norm of about "
-        f"{found.noise:.2g} per round; a client's update has a norm of at most {found.signal:.2g}."
+        f"{level.noise:.2g} per round; a client's update has a norm of at most {level.signal:.2g}."
     )
-    return message if _can_learn(settings, found) else f"{message} {_describe_excess_noise(settings, dimension)}"
 
 
 def describe_site_noise(settings: FederationSettings, dimension: int) -> str:
@@ -79,12 +87,31 @@ def describe_site_noise(settings: FederationSettings, dimension: int) -> str:
 
 
 def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[Notice]:
-    """Return only the warnings of `describe_noise`."""
+    """Return why the noise will spoil a task's model of so many weights."""
+    if settings.privacy.mechanism == "dp-sgd" and find_spec("dp_accounting") is None:
+        return []  # a bare installation still shows a study's status. Proposing and training need that library
     steps = find_step_noise(settings)
     if steps is not None:
         return steps.list_notices(dimension)
     level = estimate_noise_level(settings, dimension)
-    return [] if level is None or _can_learn(settings, level) else [_describe_excess_noise(settings, dimension)]
+    if level is None:
+        return []
+    if not _can_learn(settings, level):
+        return [_describe_excess_noise(settings, dimension)]
+    if settings.is_external and level.noise > level.signal:  # no metric would show the damage
+        return [Notice("excess-noise", "The model will be noisy.", describe_site_noise(settings, dimension))]
+    return []
+
+
+def judge_noise(settings: FederationSettings, dimension: int) -> list[Notice]:
+    """Return the warnings of `list_noise_warnings`, worded for a model that has been trained."""
+    level = estimate_noise_level(settings, dimension)
+    is_drowned = level is not None and not _can_learn(settings, level)
+    verdict = "The training added almost only noise." if is_drowned else "The model is noisy: test it before use."
+    notices = list_noise_warnings(settings, dimension)
+    if notices and settings.is_external:
+        return [Notice("excess-noise", verdict, describe_site_noise(settings, dimension))]
+    return [Notice("excess-noise", verdict, remedy=notice.remedy) for notice in notices]
 
 
 def _can_learn(settings: FederationSettings, found: NoiseLevel) -> bool:

@@ -4,15 +4,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.public import name_buffers, open_model
+from fedbucket.exchange.public import name_buffers
 from fedbucket.exchange.settings.external import INITIAL_WEIGHTS
-from fedbucket.exchange.stores import Store
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.kind import Description
 from fedbucket.learners.tasks.initial_weights import given_weights
 from fedbucket.learners.tasks.kind import TaskKind
-from fedbucket.results.stored_notices import store_notices
 
 if TYPE_CHECKING:
     from fedbucket.learners.site import Site, SiteAccess
@@ -43,22 +40,6 @@ class ExternalKind(TaskKind):
             "A model that each member trains with its own code",
             ("Only floating-point tensors are uploaded, and no metrics.",),
         )
-
-    def read_results(self, store: Store, round_: int) -> dict[str, Any]:
-        """Add a warning if the noise exceeds every update, because no metric would show the damage."""
-        # Imported here, because the package of the parent function has no client code.
-        from fedbucket.client.privacy.noise_level import describe_site_noise, estimate_noise_level, list_noise_warnings
-
-        results = super().read_results(store, round_)
-        if self.settings.guarantee is None or not round_:
-            return results
-        dimension = sum(tensor.count for tensor in open_model(store, self.settings.name, round_).layout.floating)
-        level = estimate_noise_level(self.settings, dimension)
-        if level is None or level.noise <= level.signal:
-            return results
-        is_drowned = bool(list_noise_warnings(self.settings, dimension))
-        verdict = "The training added almost only noise." if is_drowned else "The model is noisy: test it before use."
-        return results | store_notices([Notice("excess-noise", verdict, describe_site_noise(self.settings, dimension))])
 
     def load_task(self) -> object:
         raise self._refuse_to_train()

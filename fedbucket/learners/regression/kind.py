@@ -1,7 +1,6 @@
 """Generalised linear models and survival models as a kind of model."""
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from fedbucket.exchange.model_file import TableModelFile
@@ -68,8 +67,7 @@ class RegressionKind(SumKind):
         return forecast_regression(self.settings, event_rate)
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
-        result = present_regression(self.settings, fields)
-        return replace(result, notices=(*result.notices, *self.describe().notices))
+        return present_regression(self.settings, fields)
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:
         return Design(self.table).at_site(rows, client)

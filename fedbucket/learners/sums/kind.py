@@ -3,7 +3,6 @@
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -176,8 +175,7 @@ class SumKind(ModelKind):
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         """Return the evaluation and the effects, with the tables that `read_results` has stored."""
-        result = present_prediction(self.settings, fields, self.describe_fit(Names(self.settings)))
-        return replace(result, notices=(*result.notices, *self.reconstruction_notices))
+        return present_prediction(self.settings, fields, self.describe_fit(Names(self.settings)))
 
     def describe_fit(self, names: Names) -> str:
         """Return how the model was fitted, for the methods paragraph."""

@@ -19,6 +19,7 @@ from fedbucket.learners.tasks.initial_weights import find_adapter, given_weights
 from fedbucket.learners.tasks.method_text import describe_training
 from fedbucket.learners.tasks.normalisation import describe_treatments, read_treatments
 from fedbucket.models.table_model import TableModel
+from fedbucket.results.stored_notices import store_notices
 from fedbucket.results.study import StudyResult
 
 if TYPE_CHECKING:
@@ -72,10 +73,19 @@ class TaskKind(ModelKind):
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         treatments = read_treatments(store, self.settings, round_) if round_ else {}
-        results = {"batch_norm": treatments} if treatments else {}
+        results: dict[str, Any] = {"batch_norm": treatments} if treatments else {}
+        if self.settings.guarantee is not None and round_:
+            results |= self._judge_noise(store, round_)
         if self.settings.table is None or not round_:
             return results
         return results | describe_flow(self.settings, None, read_absences(store, self.settings, (), round_))
+
+    def _judge_noise(self, store: Store, round_: int) -> dict[str, Any]:
+        from fedbucket.client.privacy.noise_level import judge_noise  # the parent function's package has no client code
+
+        tensors = open_model(store, self.settings.name, round_).layout.floating
+        notices = judge_noise(self.settings, sum(tensor.count for tensor in tensors))
+        return store_notices(notices) if notices else {}
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         """Return only the methods. A task's metrics are those of its rounds, which every run records."""

@@ -1,7 +1,6 @@
 """Validation studies as a kind of model. Nothing is fitted."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -138,8 +137,7 @@ class ValidationKind(ReportKind):
         return fields | flow | {"tables": [*fields["tables"], *flow["tables"]]}
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
-        result = present_validation(self.settings, fields)
-        return replace(result, notices=(*result.notices, *self.reconstruction_notices))
+        return present_validation(self.settings, fields)
 
     def count_fates(self, state: State, own: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
         """Return the flow. Without noise it also has the complete rows that got no prediction."""

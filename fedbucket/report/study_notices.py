@@ -1,8 +1,9 @@
-"""The notices that follow from a study's settings. Whoever proposes, runs or reviews it sees the same ones."""
+"""The notices that follow from a study's settings. Whoever proposes, reviews or reads it sees the same ones."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from fedbucket.exchange.notices import Notice, without_repeats
+from fedbucket.client.privacy.noise_level import list_noise_warnings
+from fedbucket.exchange.notices import FOLDED_IN_RESULTS, Notice, without_repeats
 from fedbucket.exchange.promise import TotalEpsilon, can_cost_both_totals, state_total_epsilon
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.statement import EXACT_SUMS
@@ -15,14 +16,37 @@ _NO_DP = "This study has no differential privacy."
 
 
 def list_study_notices(
-    settings: FederationSettings, event_rate: float | None = None, total: TotalEpsilon | None = None
+    settings: FederationSettings,
+    event_rate: float | None = None,
+    total: TotalEpsilon | None = None,
+    weights: int | None = None,
 ) -> tuple[Notice, ...]:
-    """Return what a study's settings say about its protection and its answer.
+    """Return what a study's settings say about its protection, and what they forecast about its answer.
 
     Args:
         event_rate: the expected share of rows with the outcome, instead of the one that a forecast assumes.
         total: what one member's ledger will charge; None for the cost at the study's own δ.
+        weights: how many weights a task trains; None if that is unknown.
     """
+    forecasts = list_noise_warnings(settings, weights) if weights else forecast_study(settings, event_rate).notices
+    return without_repeats([*_list_terms(settings, total), *forecasts])
+
+
+def add_study_notices(settings: FederationSettings, found: Sequence[Notice]) -> tuple[Notice, ...]:
+    """Return a result's notices, and those of the study's terms that it does not state in its own words.
+
+    Forecasts are not added, because the result shows what came of them.
+    """
+    stated = {notice.code for notice in found} | FOLDED_IN_RESULTS.keys()
+    return without_repeats([*found, *(notice for notice in _list_terms(settings) if notice.code not in stated)])
+
+
+def list_launch_notices(settings: FederationSettings) -> list[Notice]:
+    """Return what a local run prints before it starts: all that its result will not repeat."""
+    return [*list_setting_notices(settings), *forecast_study(settings).notices]
+
+
+def _list_terms(settings: FederationSettings, total: TotalEpsilon | None = None) -> list[Notice]:
     notices = list(kind_of(settings).describe().notices)
     total = total or state_total_epsilon(settings)
     if total is not None:
@@ -32,7 +56,7 @@ def list_study_notices(
         notices.insert(0, Notice("no-privacy", _NO_DP, leak))
     if settings.secure_aggregation is not None and not settings.secure_aggregation.colluding:
         notices.append(NO_COLLUSION)
-    return without_repeats([*notices, *forecast_study(settings, event_rate).notices])
+    return notices
 
 
 def list_setting_notices(settings: FederationSettings) -> list[Notice]:
