@@ -8,6 +8,7 @@ from typing import Any
 from fedbucket.consortium import proposing
 from fedbucket.consortium.derivation import Derivation, derive_study
 from fedbucket.consortium.liveness_text import list_liveness_warnings, list_side_effect_warnings, list_unable_to_decline
+from fedbucket.consortium.older_parties import suit_older_parties
 from fedbucket.consortium.study_plan import StudyRequest, plan_first_study
 from fedbucket.exchange.consortium import Members
 from fedbucket.exchange.errors import RequestError
@@ -15,6 +16,7 @@ from fedbucket.exchange.liveness import Liveness, read_liveness
 from fedbucket.exchange.notices import Notice, without_repeats
 from fedbucket.exchange.offers import read_offers
 from fedbucket.exchange.settings import FederationSettings, read_federation
+from fedbucket.exchange.settings.releases import required_version
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.task_files import read_task_files
 from fedbucket.learners.built_in import BUILT_IN
@@ -172,7 +174,12 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
         plan = plan_first_study(basis.draft, str(basis.file or "the new study"), basis.members, request, offers)
         derivation = Derivation(basis.earlier, plan) if basis.earlier else None
         base, file = None, basis.file
+    liveness = read_liveness(basis.store, plan.settings, required_version(plan.settings))
+    settings, left_out = suit_older_parties(plan.settings, liveness, request.changes)
+    plan = replace(plan, settings=settings)
+    derivation = derivation and replace(derivation, plan=plan)
     prepared = replace(_assess(plan.settings, request.event_rate), notes=plan.notes, derivation=derivation)
+    prepared = prepared.with_notices(left_out)
     if derivation is not None and derivation.weakening is not None:
         prepared = prepared.with_notices([derivation.weakening])
     return _add_study_model(prepared, request, basis.store, base, file)
