@@ -27,7 +27,7 @@ from fedbucket.scaffold.templates import DP_SGD, FULL_BATCH, TEMPLATES
 from fedbucket.tables.progress import show_reading
 
 _FLAGS = {field: f"--{field}" for field in ("model", "target", "person", "include", "noun")}
-_FLAGS |= {"is_private": "--no-privacy", "labels": "--label", "units": "--unit"}
+_FLAGS |= {"is_private": "--no-privacy", "labels": "--label", "units": "--unit", "masked": "--secure-aggregation"}
 _KINDS = RequestOptions(lambda request_class: request_class.options, _FLAGS)
 _DATA = [
     click.Option(
@@ -62,6 +62,11 @@ _PRIVACY = [
         f"{VALIDATION_EPSILON:g}]",
     ),
     click.Option(["--no-privacy"], is_flag=True, help="No differential privacy: exact results."),
+    click.Option(
+        ["--secure-aggregation/--no-secure-aggregation", "masked"],
+        default=None,
+        help="Mask the updates.  [default: from three sites on; with --weights, only with --epsilon]",
+    ),
     click.Option(
         ["--person"], metavar="COLUMN", help="The column that identifies a person; '' for none.  [default: detected]"
     ),
@@ -134,6 +139,7 @@ def command(
     noun: str | None = None,
     mechanism: str | None = None,
     sites: int | None = None,
+    masked: bool | None = None,
     **options: Any,
 ) -> None:
     """Create a study: a prediction, regression, survival analysis or validation.
@@ -155,6 +161,8 @@ def command(
         raise click.UsageError("expected one of --from, --template and --deployed")
     if (mechanism or sites) and (first is not None or cards is not None):
         raise click.UsageError("--mechanism and --sites apply to a task: leave out --from and --deployed")
+    if masked is not None and first is None:
+        raise click.UsageError("--secure-aggregation and --no-secure-aggregation need --from or --weights")
     if mechanism and epsilon is None:
         raise click.UsageError("--mechanism needs --epsilon")
     with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
@@ -164,7 +172,7 @@ def command(
             )
             request = choice.build_request(scope, _find_model)
             prepared = prepare_study(
-                FromFiles(path, [first, *others], epsilon), StudyRequest(analysis=request, scope=scope)
+                FromFiles(path, [first, *others], epsilon), StudyRequest(analysis=request, scope=scope, masked=masked)
             )
             assert prepared.trial is not None, "files give a trial"
             prepared.trial.write()

@@ -35,14 +35,9 @@ WEIGHT_OPTIONS = [
         help="With --epsilon, which then protects a whole site: the largest L2 norm of an update.  "
         f"[default: {DEFAULT_CLIP_NORM:g}]",
     ),
-    click.Option(
-        ["--secure-aggregation/--no-secure-aggregation", "masked"],
-        default=None,
-        help="Mask the updates.  [default: with --epsilon, from three sites on]",
-    ),
 ]
 _OWN = {option.name for option in WEIGHT_OPTIONS}
-_SHARED = {"path", "epsilon", "no_privacy", "sites"}
+_SHARED = {"path", "epsilon", "no_privacy", "sites", "masked"}
 
 
 def check_weight_options(context: click.Context) -> None:

@@ -23,6 +23,7 @@ from fedbucket.exchange.errors import FedbucketError, RequestError, SettingsErro
 from fedbucket.exchange.keys import study_name
 from fedbucket.exchange.offers import Offer, read_offers, select_offers
 from fedbucket.exchange.settings import Table, check_identifier
+from fedbucket.exchange.settings.optional_masks import are_masks_optional
 from fedbucket.exchange.stores import Store, open_store
 from fedbucket.learners.proposals.defaults import can_mask
 from fedbucket.wording import series
@@ -157,7 +158,7 @@ def _prepare(consortium: _Consortium, source: Source, name: str) -> PreparedStud
             **_read_other_settings(),
         },
         without=[client for client in members.signing_keys if client not in included],
-        masked=None if can_mask(len(included), form.is_per_site) else False,
+        masked=None if can_mask(len(included), form.is_per_site) or are_masks_optional(source.draft, ()) else False,
         analysis=analysis,
         event_rate=form.event_rate,
         scope=form.read_scope(),

@@ -25,8 +25,10 @@ from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.sums.plans import forecast_study
 from fedbucket.operations import start as starting
 from fedbucket.report.study_notices import list_setting_notices, list_study_notices
+from fedbucket.scaffold.protection import list_held_keys
 from fedbucket.scaffold.trial import Trial, draft_trial
 from fedbucket.tables.proposal import Proposal
+from fedbucket.wording import some
 
 
 @dataclass(frozen=True)
@@ -113,7 +115,7 @@ class PreparedStudy:
 def prepare_study(basis: FromFiles | FromSettings | FromDraft | FromStudy, request: StudyRequest) -> PreparedStudy:
     """Return the study that a request asks for, with the defaults of `learners.proposals.defaults`.
 
-    Of the request, files take `analysis`, `scope` and `event_rate`, and settings take `task`, `init` and `event_rate`.
+    Of the request, files take `analysis`, `scope` and `masked`, settings take `task` and `init`, and both `event_rate`.
 
     Raises:
         RequestError: a field of the request does not fit. The error names it.
@@ -128,7 +130,8 @@ def prepare_study(basis: FromFiles | FromSettings | FromDraft | FromStudy, reque
         return _prepare_trial(basis, request)
     if isinstance(basis, FromSettings):
         settings = read_federation(basis.file)
-        return _add_model(_assess(settings, request.event_rate), request, basis.file)
+        prepared = _assess(settings, request.event_rate).with_notices(_warn_of_held_keys(settings, basis.file))
+        return _add_model(prepared, request, basis.file)
     return _add_parties(_prepare_for_members(basis, request), basis.store)
 
 
@@ -137,11 +140,23 @@ def _assess(settings: FederationSettings, event_rate: float | None) -> PreparedS
     return PreparedStudy(settings, notices, forecast_study(settings, event_rate).precision)
 
 
+def _warn_of_held_keys(settings: FederationSettings, file: Path) -> Iterator[Notice]:
+    """Yield a warning if a table study is deployed with the keys that `new` made for its trial."""
+    held = list_held_keys(file.parent / "clients", settings) if settings.table else []
+    if held:
+        yield Notice(
+            "held-keys",
+            f"The private masking keys of {some(held)} are on this machine.",
+            "Secure aggregation hides nothing from whoever has them.",
+            "Between organisations, each site runs `fedbucket keygen` and sends only its public key.",
+        )
+
+
 def _prepare_trial(basis: FromFiles, request: StudyRequest) -> PreparedStudy:
     analysis = request.analysis or PredictionRequest()
     scope = replace(request.scope, is_private=request.scope.is_private and analysis.wants_privacy)
     analysis.check(scope)
-    trial = draft_trial(basis.folder, basis.files, analysis, scope, basis.epsilon)
+    trial = draft_trial(basis.folder, basis.files, analysis, scope, basis.epsilon, request.masked)
     prepared = _assess(trial.settings, request.event_rate or analysis.expect_event_rate(trial.proposal))
     return replace(prepared, trial=trial).with_notices(_list_file_notices(prepared.settings, trial.proposal))
 
@@ -179,7 +194,7 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
     plan = replace(plan, settings=settings)
     derivation = derivation and replace(derivation, plan=plan)
     prepared = replace(_assess(plan.settings, request.event_rate), notes=plan.notes, derivation=derivation)
-    prepared = prepared.with_notices(left_out)
+    prepared = prepared.with_notices([*plan.notices, *left_out])
     if derivation is not None and derivation.weakening is not None:
         prepared = prepared.with_notices([derivation.weakening])
     return _add_study_model(prepared, request, basis.store, base, file)

@@ -11,9 +11,11 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import Members
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.masking.numbers import noises
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.offers import Offer, select_offers
 from fedbucket.exchange.settings import FederationSettings, Table, check_identifier, validate
 from fedbucket.exchange.settings.models import MODELS, REPORTS, SUM_MODELS
+from fedbucket.exchange.settings.optional_masks import are_masks_optional, find_fallback_quorum, warn_of_dropped_masks
 from fedbucket.exchange.settings.reading import apply_change
 from fedbucket.learners.kinds import request_named
 from fedbucket.learners.proposals.defaults import FEWEST_MASKED, choose_epsilon, choose_methods
@@ -30,6 +32,7 @@ _DERIVED = {
     "study.task_sha256": "--task",
     "study.table": "--table",
 }
+_NO_MASKS = "secure aggregation is not possible: "
 _TRAINING_ONLY = ("train", "strategy", "stop", "metrics")
 
 
@@ -77,6 +80,7 @@ class StudyPlan:
 
     settings: FederationSettings
     notes: tuple[str, ...] = ()
+    notices: tuple[Notice, ...] = ()
 
 
 def plan_first_study(
@@ -90,18 +94,31 @@ def plan_first_study(
         for client, entry in _roster(members, request).items()
     }
     content = _requested(draft, source, members, roster, request, offers)
-    is_chosen = "secure_aggregation" in content  # then its quorum is a choice too
-    wanted, asked = content["round"].get("quorum"), _asked(content)
+    has_masks, is_optional = "secure_aggregation" in content, are_masks_optional(draft, request.changes)
+    is_chosen = has_masks and not is_optional
+    fallback = None if "round.quorum" in request.changes else find_fallback_quorum(draft)
+    keeps_quorum = is_chosen or (has_masks and fallback is None)
+    wanted, asked = fallback or content["round"].get("quorum"), _asked(content)
     if "round.quorum" in request.changes or not isinstance(wanted, int | None):
         masked_quorums = open_quorums = [wanted]
     elif _needs_all_clients(content) and not (wanted and wanted < len(given)):
         masked_quorums = open_quorums = [asked]
     else:
         open_quorums = [min(wanted or asked, asked)]
-        least = open_quorums[0] if is_chosen else max(open_quorums[0], asked - max(1, int(_ABSENT_SHARE * asked)))
+        least = open_quorums[0] if keeps_quorum else max(open_quorums[0], asked - max(1, int(_ABSENT_SHARE * asked)))
         masked_quorums = list(range(least, asked + 1))
     is_required = request.masked or (is_chosen and request.masked is None)
-    return _choose(content, source, masked_quorums if request.masked is not False else [], open_quorums, is_required)
+    plan = _choose(content, source, masked_quorums if request.masked is not False else [], open_quorums, is_required)
+    return _noting_dropped_masks(plan) if is_optional and request.masked is None else plan
+
+
+def _noting_dropped_masks(plan: StudyPlan) -> StudyPlan:
+    """Return the plan of a draft that proposed masks. If they are off, a notice replaces the note on why."""
+    if plan.settings.secure_aggregation is not None:
+        return plan
+    reasons = [note.removeprefix(_NO_MASKS) for note in plan.notes if note.startswith(_NO_MASKS)]
+    notes = tuple(note for note in plan.notes if not note.startswith(_NO_MASKS))
+    return StudyPlan(plan.settings, notes, (warn_of_dropped_masks(reasons, plan.settings.guarantee is not None),))
 
 
 def plan_next_study(
@@ -366,7 +383,7 @@ def _choose(
         )
         raise SettingsError(source, [problem]) from refusal
     reason = "it needs at least 3 clients" if is_too_small else "; ".join(refusal.problems)
-    return StudyPlan(plan.settings, (*plan.notes, f"secure aggregation is not possible: {reason}"))
+    return StudyPlan(plan.settings, (*plan.notes, _NO_MASKS + reason))
 
 
 def _noting_quorum(content: Mapping[str, Any], settings: FederationSettings) -> StudyPlan:

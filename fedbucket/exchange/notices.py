@@ -24,6 +24,8 @@ WarningCode = Literal[
     "weak-epsilon",
     "weak-fallback",
     "no-collusion",
+    "masks-dropped",
+    "held-keys",
     "outdated-holdout",
     "weaker-protection",
     "learned-schema",

@@ -53,7 +53,8 @@ class ModelKind(ABC):
         holds_out_rows: whether sites keep rows out of training, on which models are compared.
         can_personalize: whether a site can adapt the global model to its own rows.
         preloads: slow imports that the worker processes of a local run can share.
-        default_rounds, proposes_masks: the setting `rounds` that `new` writes, and whether it adds secure aggregation.
+        default_rounds: the setting `rounds` that `new` writes.
+        keeps_full_quorum: whether `start` keeps the quorum of all sites that `new` writes for secure aggregation.
         result_fields: the fields of summary.json that `export --to json` copies.
         init_file: the name of a file beside federation.toml that global model 0 carries.
     """
@@ -64,7 +65,7 @@ class ModelKind(ABC):
     can_personalize: ClassVar[bool] = False
     preloads: ClassVar[tuple[str, ...]] = ("scipy.special",)
     default_rounds: ClassVar[int] = 15
-    proposes_masks: ClassVar[bool] = False
+    keeps_full_quorum: ClassVar[bool] = False
     result_fields: ClassVar[tuple[str, ...]] = ("row_flow", "tables")
     init_file: ClassVar[str | None] = None
 

@@ -80,9 +80,9 @@ def write_results(
         summary |= count_local_rows(federation, run, finished.round)
     if ending.learned and not settings.uses_sums:
         summary |= measure_gradients(pool, settings, finished.round) | {"near_constant": is_near_constant(summary)}
-    task_notices = _check_tasks(federation, pool)
-    if task_notices:
-        summary |= store_notices([*task_notices, *read_notices(summary)])
+    own_notices = (*federation.notices, *_check_tasks(federation, pool))
+    if own_notices:
+        summary |= store_notices([*own_notices, *read_notices(summary)])
     if (best := find(run.parent, str(keys.Best(settings.name)), Best)) is not None:
         run.best_model.write_bytes(run.parent.read(best.model, limit=ANY_SIZE))
         summary["best"] = best.model_dump(include={"round", "metric", "value"}) | {"file": run.best_model.name}

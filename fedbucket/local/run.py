@@ -103,6 +103,8 @@ def run_federation(
     run.private.chmod(0o700)  # also for a run that an earlier version started
     share_accountant_cache(run.accounting)
     progress = Progress(show, settings.total_rounds)
+    for notice in folder.notices:
+        progress.note(notice.line)
     _print_launch_notes(settings, progress, has_started)
     is_variant = path != Path("runs", settings.name).resolve()
     if settings.guarantee is not None and is_variant and not has_started and not charge_ledgers:

@@ -21,6 +21,7 @@ from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.client.private_state import PrivateFolder, open_state
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.errors import ConsentRefused, SettingsError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import (
     ClientSettings,
     Count,
@@ -28,9 +29,9 @@ from fedbucket.exchange.settings import (
     FileFormat,
     TrainSettings,
     read_client,
-    read_federation,
     read_settings_file,
 )
+from fedbucket.exchange.settings.reading import read_changed_federation
 from fedbucket.exchange.stores import PrunableStore, Store
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.kind import ModelKind
@@ -62,12 +63,13 @@ class LocalSettings(Document):
 
 @dataclass(frozen=True)
 class FederationFolder:
-    """The settings in a federation's folder."""
+    """The settings in a federation's folder. `notices` say what gave way to changes of them."""
 
     path: Path
     settings: FederationSettings
     clients: dict[str, ClientSettings]
     local: LocalSettings
+    notices: tuple[Notice, ...] = ()
 
     @property
     def client_folder(self) -> Path:
@@ -181,7 +183,7 @@ def read_folder(federation: Path, changes: Mapping[str, Any] | None = None) -> F
         SettingsError: a file is invalid, or a client on the roster does not have exactly one file. Lists every mistake.
         ConsentRefused: clients on the roster do not agree. Lists all of them.
     """
-    settings = read_federation(federation, changes)
+    settings, notices = read_changed_federation(federation, changes or {})
     folder = federation.resolve().parent
     files = _read_clients(folder / _CLIENTS, settings.roster)
     clients = {client.id: _pin_settings(client, settings) for client in files.values() if client.id in settings.roster}
@@ -192,6 +194,7 @@ def read_folder(federation: Path, changes: Mapping[str, Any] | None = None) -> F
         settings,
         clients,
         read_settings_file(LocalSettings, local) if local.exists() else LocalSettings(),
+        notices,
     )
 
 

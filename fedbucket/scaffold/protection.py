@@ -1,9 +1,12 @@
 """The protection that `new` proposes: the `[privacy]` section, each client's agreement, and masking keys."""
 
+import math
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from fedbucket.exchange.promise import epsilon_if_masks_fail
+from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.settings.model_entry import MODEL_EPSILON
 from fedbucket.exchange.settings.models import STATISTICS_EPSILON
 from fedbucket.learners.proposals.defaults import CLIP_NORM, DELTA, MECHANISM
@@ -23,15 +26,52 @@ def format_privacy(epsilon: float | None, unit: str, mechanism: str = MECHANISM)
     return "\n".join([head, *lines, f"clip_norm = {CLIP_NORM}", ""])
 
 
-def format_client(federation: str, client: str, data: str, epsilon: float | None, unit: str, has_key: bool) -> str:
-    """Return a client.toml whose agreement and budget admit this protection. `data` is a TOML value."""
-    names = {"name": federation, "client": client, "data": data}
-    if epsilon is None:
+def format_masks(is_optional: bool, fallback_quorum: int | None) -> str:
+    """Return the `[secure_aggregation]` section."""
+    text = "\n[secure_aggregation]    # the parent sees only the total of all clients\n"
+    if not is_optional:
+        return text
+    text += "optional = true         # gives way, with a warning, to a conflicting --set or to too few members\n"
+    if fallback_quorum is not None:
+        text += f"fallback_quorum = {fallback_quorum}     # the quorum then, and the least that `start` chooses\n"
+    return text
+
+
+def limit_unmasked_epsilon(settings: FederationSettings) -> float:
+    """Return a `max_epsilon_if_masks_fail` that admits a private federation."""
+    assert settings.guarantee is not None, "only a private federation has an ε"
+    return float(max(IF_MASKS_FAIL * settings.guarantee.epsilon, math.ceil(epsilon_if_masks_fail(settings) or 0)))
+
+
+def format_client(settings: FederationSettings, client: str, data: str) -> str:
+    """Return a client.toml whose agreement and budget admit these settings. `data` is a TOML value."""
+    names, guarantee = {"name": settings.name, "client": client, "data": data}, settings.guarantee
+    if guarantee is None:
         text = fill("table-exact-client.toml", **names)
     else:
-        limits = {"budget": epsilon + STATISTICS_EPSILON, "epsilon": epsilon, "unmasked": IF_MASKS_FAIL * epsilon}
-        text = fill("table-client.toml", **names, unit=unit, **{name: repr(each) for name, each in limits.items()})
-    return text + (f'key = "{client}.key"                # for secure aggregation, in this federation only\n' * has_key)
+        text = fill(
+            "table-client.toml",
+            **names,
+            unit=guarantee.unit,
+            budget=repr(guarantee.epsilon + STATISTICS_EPSILON),
+            epsilon=repr(guarantee.epsilon),
+            unmasked=repr(limit_unmasked_epsilon(settings)),
+        )
+    if settings.secure_aggregation is not None:
+        text += f'key = "{client}.key"                # for secure aggregation, in this federation only\n'
+    return text
+
+
+def list_held_keys(folder: Path, settings: FederationSettings) -> list[str]:
+    """Return the clients whose private masking keys are in `folder`, where `new` wrote them."""
+    files = {entry.id: folder / f"{entry.id}.key" for entry in settings.client if entry.key}
+    texts = {client: file.read_text("ascii", "replace") for client, file in files.items() if os.access(file, os.R_OK)}
+    if not texts:
+        return []
+    from fedbucket.client.masking.private_key import parse_key, public_line  # needs the extra "secure"
+
+    keys = {client: parse_key(text) for client, text in texts.items()}
+    return [client for client, key in keys.items() if key and public_line(key) == settings.declared(client).key]
 
 
 def create_keys(folder: Path, clients: Sequence[str]) -> dict[str, str]:

@@ -1,13 +1,12 @@
 """Makes a task template private: its training settings, secure aggregation, and each client's budget and agreement."""
 
-import math
 import re
 import tomllib
 from collections.abc import Mapping
 
 from fedbucket.exchange.promise import epsilon_if_masks_fail
 from fedbucket.exchange.settings import FederationSettings, validate
-from fedbucket.scaffold.protection import IF_MASKS_FAIL, format_privacy
+from fedbucket.scaffold.protection import format_masks, format_privacy, limit_unmasked_epsilon
 from fedbucket.scaffold.templates import DP_SGD, PrivateSettings
 
 _FULL_BATCH_ROUNDS = 100
@@ -51,8 +50,8 @@ def protect_task(
     federation = _protect_federation(texts["federation.toml"], epsilon, private, public_keys)
     settings = validate(FederationSettings, tomllib.loads(federation), "federation.toml")
     terms = f'mechanisms = ["{private.mechanism}"]\nmax_epsilon = {epsilon}'
-    if (unmasked := epsilon_if_masks_fail(settings)) is not None:
-        limit = float(max(IF_MASKS_FAIL * epsilon, math.ceil(unmasked)))
+    if epsilon_if_masks_fail(settings) is not None:
+        limit = limit_unmasked_epsilon(settings)
         terms += f"\nmax_epsilon_if_masks_fail = {limit}    # the most if the parent ever saw this client's own updates"
     protected = {"federation.toml": federation}
     for client in settings.roster:
@@ -77,7 +76,7 @@ def _protect_federation(text: str, epsilon: float, private: PrivateSettings, pub
     head = re.sub(r"(?m)^rounds = \d+", f"rounds = {rounds}", head)
     if public_keys:
         head = re.sub(r"(?m)^quorum = \d+", f"quorum = {len(public_keys)}", head)
-        sections += "\n[secure_aggregation]    # the parent sees only the total of all clients\n"
+        sections += format_masks(is_optional=False, fallback_quorum=None)
     for client, key in public_keys.items():
         roster = roster.replace(f'id = "{client}"\n', f'id = "{client}"\nkey = "{key}"\n')
     return f"{head}{sections}\n{roster}"

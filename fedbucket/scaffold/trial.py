@@ -25,6 +25,7 @@ from fedbucket.scaffold import fill
 from fedbucket.scaffold.protection import (
     DEFAULT_EPSILON,
     format_client,
+    format_masks,
     format_privacy,
     generate_keys,
     write_keys,
@@ -113,9 +114,18 @@ def write_federation(
 
 
 def draft_trial(
-    path: Path, files: Sequence[Path | str], request: ModelRequest, scope: Scope, epsilon: float | None = None
+    path: Path,
+    files: Sequence[Path | str],
+    request: ModelRequest,
+    scope: Scope,
+    epsilon: float | None = None,
+    masked: bool | None = None,
 ) -> Trial:
-    """Return the folder that `federation_from` would write. A private study's `epsilon` defaults to its kind's."""
+    """Return the folder that `federation_from` would write. A private study's `epsilon` defaults to its kind's.
+
+    Args:
+        masked: whether it has secure aggregation; None proposes that where it can hide anything.
+    """
     check_identifier(path.name)
     _require_new(path)
     clients = _name_clients(files)
@@ -134,11 +144,17 @@ def draft_trial(
     for name, doubt in _describe_copies(checked, table).items():
         doubtful[name] = f"{doubtful[name]}. It also {doubt}" if name in doubtful else doubt
     proposal = replace(proposal, table=table, without_rows=without_rows, doubtful=doubtful)
-    is_masked = kind_named(table.model).proposes_masks and can_mask(len(clients), table.per_site)
+    is_masked = _choose_masks(masked, len(clients), table)
     private_keys, public_keys = generate_keys(list(clients)) if is_masked else ({}, {})
     rounds = request.count_rounds(table, scope.is_private)
+    protection = format_privacy(epsilon, unit)
+    if is_masked:
+        fallback_quorum = None if kind_named(model).keeps_full_quorum else _choose_quorum(table, len(clients))
+        protection += format_masks(masked is None, fallback_quorum)
+    federation = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
+    settings = validate(FederationSettings, tomllib.loads(federation), str(path / "federation.toml"))
     contents = {
-        "federation.toml": _format_federation(path.name, proposal, rounds, examples, epsilon, unit, public_keys),
+        "federation.toml": federation,
         "local.toml": fill("table-additive-local.toml" if table.uses_sums else "table-local.toml"),
     }
     for client, file in clients.items():
@@ -148,9 +164,21 @@ def draft_trial(
         doubt = f"loses a class or most of its values at {client}, whose client.toml accepts that"
         proposal = replace(proposal, doubtful=dict.fromkeys(lost, doubt) | dict(proposal.doubtful))
         declaration = format_declaration(_complete_declaration(sources[client], table, lost))
-        text = format_client(path.name, client, toml_value(data), epsilon, unit, is_masked)
+        text = format_client(settings, client, toml_value(data))
         contents[f"clients/{client}.toml"] = text + (declaration and f"\n# How this file is written.\n{declaration}")
     return Trial(path, proposal, {name: text.encode() for name, text in contents.items()} | request.files, private_keys)
+
+
+def _choose_masks(masked: bool | None, clients: int, table: Table) -> bool:
+    is_possible = can_mask(clients, table.per_site)
+    if masked and not is_possible:
+        raise RequestError("masked", "secure aggregation needs at least three sites, and excludes results per site")
+    return is_possible and masked is not False
+
+
+def _choose_quorum(table: Table, clients: int) -> int:
+    """Return the quorum without secure aggregation."""
+    return min(_QUORUM, clients) if table.holds_out_rows else clients
 
 
 def _require_new(folder: Path) -> None:
@@ -206,8 +234,7 @@ def _format_federation(
     proposal: Proposal,
     rounds: int,
     examples: dict[str, int],
-    epsilon: float | None,
-    unit: str,
+    protection: str,
     public_keys: Mapping[str, str],
 ) -> str:
     """Return the federation.toml for clients that declare so many examples. With keys, it has secure aggregation."""
@@ -215,14 +242,13 @@ def _format_federation(
     for client, declared in examples.items():
         key = f'key = "{public_keys[client]}"\n' if public_keys else ""
         entries.append(f'[[client]]\nid = "{client}"\nexamples = {declared}\n{key}')
-    masks = "\n[secure_aggregation]    # the parent sees only the total of all clients\n" if public_keys else ""
     return fill(
         _choose_template(table),
         name=name,
         rounds=str(rounds),
         deadline=DEADLINE,
-        privacy=format_privacy(epsilon, unit) + masks,
-        quorum=str(len(examples) if public_keys or not table.holds_out_rows else min(_QUORUM, len(examples))),
+        privacy=protection,
+        quorum=str(len(examples) if public_keys else _choose_quorum(table, len(examples))),
         learning_rate=str(_RATES[table.task]),
         table=section(table, proposal.ignored),
         clients="\n".join(entries),

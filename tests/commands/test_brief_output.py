@@ -47,6 +47,8 @@ def test_many_sites_and_columns_lengthen_neither_output():
     created = run("new", "study", "--from", *write_sites(SITES, columns=40)).stdout
     assert len(created.splitlines()) <= 15
     assert max(map(len, created.splitlines())) <= 100
+    for key in Path("study/clients").glob("*.key"):  # only the sites keep them, or `start` warns
+        key.unlink()
     started = start("--task", "table")
     assert len(ending_of(started)) <= 15
     assert max(len(line) for line in started.splitlines() if "file://" not in line) <= 100

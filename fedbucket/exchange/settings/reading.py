@@ -4,6 +4,7 @@ import json
 import re
 import tomllib
 from collections.abc import Mapping
+from copy import deepcopy
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -12,9 +13,16 @@ from pydantic import ValidationError
 from fedbucket.exchange.documents import Document, problems
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.keys import FEDERATION
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings.client import ClientSettings
 from fedbucket.exchange.settings.federation import FederationSettings, with_unused_training
 from fedbucket.exchange.settings.hints import add_hints
+from fedbucket.exchange.settings.optional_masks import (
+    are_masks_optional,
+    warn_of_dropped_masks,
+    without_markers,
+    without_masks,
+)
 from fedbucket.exchange.settings.parent import ParentSettings
 
 _Settings = TypeVar("_Settings", bound=Document)
@@ -34,10 +42,27 @@ def read_federation(path: Path, changes: Mapping[str, Any] | None = None) -> Fed
     Args:
         changes: overrides of the file's settings, by path: {"train.learning_rate": 0.1}.
     """
+    return read_changed_federation(path, changes or {})[0]
+
+
+def read_changed_federation(path: Path, changes: Mapping[str, Any]) -> tuple[FederationSettings, tuple[Notice, ...]]:
+    """Return what `read_federation` does, with a notice if optional secure aggregation gave way to the changes."""
     if not changes:
-        return read_settings_file(FederationSettings, path)
+        return read_settings_file(FederationSettings, path), ()
     content = read_toml(path)
     source = f"{path} with {', '.join(f'{name}={value}' for name, value in changes.items())}"
+    try:
+        return _validate_changed(content, changes, source), ()
+    except SettingsError as conflict:
+        if not are_masks_optional(content, changes):
+            raise
+        settings = _validate_changed(without_masks(content), changes, source)
+        read_settings_file(FederationSettings, path)  # a mistake in the file itself is no reason to drop them
+        return settings, (warn_of_dropped_masks(conflict.problems, settings.guarantee is not None),)
+
+
+def _validate_changed(content: dict[str, Any], changes: Mapping[str, Any], source: str) -> FederationSettings:
+    content = deepcopy(content)
     for name, value in changes.items():
         apply_change(content, name, value, source)
     return validate(FederationSettings, content, source)
@@ -88,7 +113,7 @@ def validate(kind: type[_Settings], content: Mapping[str, Any], source: str, tex
         text: the TOML that the content was read from, if any, for line numbers in messages.
     """
     if kind is FederationSettings:
-        content = with_unused_training(content)
+        content = with_unused_training(without_markers(content, source))
     try:
         # Go through JSON, so that TOML and JSON settings get the same strict type checks.
         as_json = json.dumps(content, default=_plain)

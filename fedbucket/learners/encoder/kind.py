@@ -34,7 +34,7 @@ class EncoderKind(SumKind):
     needs_torch = True
     needs_complete_rows = True
     default_rounds = 25
-    proposes_masks = True
+    keeps_full_quorum = True
     purposes = {  # noqa: RUF012
         **SumKind.purposes,
         "centre": "to centre the embeddings",

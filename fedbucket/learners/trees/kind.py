@@ -33,7 +33,7 @@ class TreesKind(SumKind):
     """Gradient-boosted trees for classification and regression."""
 
     default_rounds = 26  # 30 in all
-    proposes_masks = True
+    keeps_full_quorum = True
     purposes = {**SumKind.purposes, "grid": "to find the values", "zoom": "to place bins"}  # noqa: RUF012
 
     @classmethod

@@ -50,7 +50,7 @@ class ValidationKind(ReportKind):
     result_name = "the results of a validation"
     needs_complete_rows = True
     result_fields = ("validation", "row_flow", "tables")
-    proposes_masks = True
+    keeps_full_quorum = True
     init_file = MODEL_FILE
     purposes = {"ranges": "to learn the outcome's range", "locate": "to locate the predictions", "fit": "to measure"}  # noqa: RUF012
 
