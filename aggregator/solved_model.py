@@ -85,7 +85,8 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
         if norm > (limit := largest_total(settings, planned, declared)):
             raise SumTooLong(f"the total has an L2 norm of {norm:.6g}, expected at most {limit:.6g}")
     coverage = sum(declared) / sum(entry.examples for entry in settings.client)
-    return Total(values, own_noise_sd * math.sqrt(len(declared)), coverage, parts)
+    absent = sorted(set(settings.roster) - {member.record.client for member in inputs.members})
+    return Total(values, own_noise_sd * math.sqrt(len(declared)), coverage, parts, tuple(absent))
 
 
 def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mapping[str, str]) -> SolvedModel:

@@ -47,7 +47,8 @@ def audit_plan(
     """
     if mechanism_of(settings, client) is None:
         raise SettingsError(settings.name, ['privacy.mechanism: expected one that adds noise, got "none"'])
-    learner, generator = learner_of(settings), np.random.default_rng(int(uniforms(1)[0] * 2.0**53))
+    learner = learner_of(settings).for_site(client)
+    generator = np.random.default_rng(int(uniforms(1)[0] * 2.0**53))
     first = {(planned.kind, planned.size): round_ for round_, planned in reversed([*enumerate(learner.plan)])}
     rounds = {*first.values(), len(learner.plan) - 1}
     rows, each, found = made_up_rows(learner.study.table, _ROWS, generator), 1 - (1 - confidence) / 2 / len(rounds), []

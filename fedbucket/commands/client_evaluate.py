@@ -18,6 +18,7 @@ from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import Budget, ClientSettings, read_client
 from fedbucket.exchange.statement import NOT_NOISED
 from fedbucket.exchange.stores import Store, open_store
+from fedbucket.exchange.visible import visible
 from fedbucket.operations.client_evaluation import can_evaluate, evaluate_global_model
 from fedbucket.results.comparison import Result, metric_order
 from fedbucket.results.scores import ClientEvaluation, gains
@@ -48,8 +49,9 @@ def command(client: Path, federation: str | None, as_json: bool) -> None:
                 found = _evaluate_study(client, name)
             else:
                 found = evaluate(settings, client.resolve().parent, name)
+            notices = [notice.to_json() for notice in found.notices]
             click.echo(
-                json.dumps(found.model_dump(mode="json") | {"privacy": NOT_NOISED}, indent=2)
+                json.dumps(found.model_dump(mode="json") | {"privacy": NOT_NOISED, "notices": notices}, indent=2)
                 if as_json
                 else in_words(found)
             )
@@ -129,6 +131,7 @@ def in_words(found: ClientEvaluation) -> str:
     constant = found.constant.answer if found.constant else "constant"
     title = f"on {found.federated.rows} held-out rows"
     table = results_table(title, constant, results)
+    table = [*table, *(visible(notice.line) for notice in found.notices)]
     return "\n".join([f"{found.federation}, model {found.round}:", *table, f"privacy: {NOT_NOISED}"])
 
 

@@ -9,7 +9,7 @@ from fedbucket.commands.naming import RUN, STUDY, NamingCommand
 from fedbucket.commands.terminal import FILE, TASK, plain_errors
 from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.visible import visible
-from fedbucket.models.site_format import list_unapplied
+from fedbucket.models.site_format import find_client_file, list_unapplied
 from fedbucket.models.table_model import TableModel
 from fedbucket.report.recorded import Recorded
 from fedbucket.report.text import list_warnings
@@ -40,9 +40,7 @@ _PAUSE = 15  # seconds between two exports of a run in progress
 @click.option("--out", help="A folder, or MLflow's tracking URI  [default: RUN/FORM, or what MLflow is set to]")
 @STUDY
 @click.option("--follow", is_flag=True, help="Keep exporting until the run finishes.")
-@click.option(
-    "--client", type=FILE, help="ONNX: a client.toml whose [file] units, codes and formats the graph applies."
-)
+@click.option("--client", type=FILE, help="ONNX: a client.toml whose site effect and [file] section the graph applies.")
 @click.option("--task", type=TASK, help="PEFT: the task file or folder  [default: that of a local run]")
 def command(
     run: str,
@@ -139,6 +137,8 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
     from fedbucket.models.onnx_export import describe_inputs, oldest_runtime, to_onnx  # imports onnx
 
     model = _find_fitted_model(run, federation, out, ".onnx")
+    if (own := find_client_file(run, client)) is not None:
+        model = model.at_site(read_client(own).id)
     declared = read_client(client).file if client else None
     content = to_onnx(model, declared)
     path = write_model(model, content, Path(out) if out else run_path(run) / "onnx", ".onnx")
@@ -148,7 +148,8 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
         *(f"  {each}" for each in describe_inputs(model, declared)),
         f"It needs onnxruntime {oldest_runtime(content)} or later.",
         f"privacy: {model.privacy}",
-        *(f"warning: {each}" for each in (*model.warnings, *list_unapplied(run, client, model.table))),
+        *(notice.line for notice in model.notices),
+        *(f"warning: {each}" for each in list_unapplied(run, client, model.table)),
     ]
     click.echo(visible("\n".join(lines)), err=True)
     return path

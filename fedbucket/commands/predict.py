@@ -12,13 +12,13 @@ from fedbucket.client.data import client_source, data_source
 from fedbucket.commands.naming import STUDY, NamingCommand
 from fedbucket.commands.terminal import FILE, TABLE, plain_errors
 from fedbucket.exchange.errors import FedbucketError
-from fedbucket.exchange.settings import read_client, read_toml
+from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.visible import visible
 from fedbucket.files import replacing
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.models.input_check import InputCheck
 from fedbucket.models.scoring import write_predictions
-from fedbucket.models.site_format import complete_declaration, list_unapplied
+from fedbucket.models.site_format import complete_declaration, find_client_file, list_unapplied
 from fedbucket.models.table_model import TableModel
 from fedbucket.runs.client_buckets import read_client_for
 from fedbucket.runs.table_models import find_table_model
@@ -39,7 +39,7 @@ _DECLARE = ", declare its `factor`, `missing` codes or `date_format` in the [fil
 @click.option(_OVERRIDE, is_flag=True, help="Score the table even if most of a column is out of range or unreadable.")
 @STUDY
 @click.option("--settings", type=FILE, help="The federation.toml of a logistic, linear or mlp model file.")
-@click.option("--client", type=FILE, help="A client.toml whose [file] section declares how TABLE is written.")
+@click.option("--client", type=FILE, help="The client.toml of TABLE's site, for its effect and its [file] section.")
 @click.option("--horizon", type=float, help="Survival: predict the risk of an event up to this time.")
 @click.option(
     "--encoder",
@@ -66,7 +66,7 @@ def command(
     rows or more is refused if most of a column is outside that range, which usually means another unit.
 
     A survival model gives `hazard_ratio`, or `risk` with --horizon. A Cox model takes the baseline hazard from the data
-    of --client, and a regression with site effects takes its intercept. A model of images also takes a folder of
+    of --client, and a model with site effects takes that site's. A model of images also takes a folder of
     images as TABLE, and the output then starts with each file's path.
     """
     with plain_errors(after="no predictions were written"), show_reading(sys.stderr), TemporaryDirectory() as scratch:
@@ -75,7 +75,7 @@ def command(
             found = find_table_model(model, federation, settings)
             found.require_fitted(model)
             study = found.federation
-            if (own := _find_client(model, client)) is not None:
+            if (own := find_client_file(model, client)) is not None:
                 found = found.at_site(read_client(own).id)
                 if found.table.encoder is not None and (named := read_client(own).encoder):
                     found = found.with_encoder(own.resolve().parent / named)
@@ -100,12 +100,6 @@ def command(
         if out is None:
             _print_file(Path(scratch) / "predictions")
         _report(found, check, out)
-
-
-def _find_client(model: str, client: Path | None) -> Path | None:
-    """Return the client.toml that --client or MODEL names."""
-    is_client = client is None and model.endswith(".toml") and "id" in read_toml(Path(model))
-    return Path(model) if is_client else client
 
 
 def _find_own_rows(found: TableModel, client: Path | None, study: str | None, scratch: Path) -> str | None:
@@ -150,6 +144,7 @@ def _report(model: TableModel, check: InputCheck, out: Path | None) -> None:
     lines = [
         f"scored {check.rows} row{'s' * (check.rows != 1)}" + (f" into {out}" if out else ""),
         f"privacy: {privacy}",
-        *(f"warning: {each}" for each in (*model.warnings, *check.list_notes())),
+        *(notice.line for notice in model.notices),
+        *(f"warning: {each}" for each in check.list_notes()),
     ]
     click.echo(visible("\n".join(lines)), err=True)

@@ -44,6 +44,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
         settings = read_settings(store, name)
         assessed = read_assessment(store, settings, outcome.rounds) if outcome else {}
         assessed.pop("effects", None)
+        assessed.pop("pair_effects", None)
         strays = [] if found.copied else find_stray_uploads(store, name)
         if as_json:
             own = {"own": asdict(read_own_part(Path(run), store, name))} if is_client_file(run) else {}

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from fedbucket.learners.evaluation.figures import CalibrationBin, Evaluation
+from fedbucket.learners.evaluation.presentation import INCLUDES_SITE
 from fedbucket.models.explanation import Explanation
 from fedbucket.models.table_model import TableModel
 from fedbucket.results.exhibits import CI
@@ -85,6 +86,8 @@ def describe_trust(model: TableModel, names: Names, result: CaseResult | None) -
         sections["Discrimination"] = [f"AUC {auc}, where 0.5 is guessing and 1 is perfect."]
     if "r2" in evaluation.metrics:
         sections["Explained"] = [f"r² {format_ratio(evaluation.metrics['r2'], CI)}, where 1 is perfect."]
+    for heading in sections.keys() & {"Discrimination", "Explained"} if model.sites else ():
+        sections[heading].append(INCLUDES_SITE)
     if evaluation.row_count is not None:
         rows = describe_count(evaluation.row_count, f"held-out {names.nouns}")
         sections["Tested on"] = [f"{rows[0].upper()}{rows[1:]} of the sites that fitted it."]

@@ -96,6 +96,10 @@ def _describe_parts(earlier: FederationSettings, later: FederationSettings) -> I
         yield "rounds", "Nothing is fitted"
     if later.table and later.table.per_site and not (earlier.table and earlier.table.per_site):
         yield "table.per_site", "Each site's own figures are now published"
+    for setting, part in (("pairs", "pairwise interactions"), ("site_effects", "an effect per site")):
+        had, has = (bool(getattr(each.table, setting, False)) for each in (earlier, later))
+        if had != has:
+            yield f"table.{setting}", f"It {'now' if has else 'no longer'} asks for {part}"
     before, after = (each.table.columns if each.table else {} for each in (earlier, later))
     for name in sorted(before.keys() ^ after.keys()):
         yield f"table.columns.{name}", f"The column {name!r} is {'now' if name in after else 'no longer'} read"

@@ -24,7 +24,7 @@ def list_weakenings(earlier: FederationSettings, derived: FederationSettings) ->
         lines.append("an outdated hold-out rule can cost a row both the training and the evaluation total")
     if derived.metrics.share == "open" and earlier.metrics.share != "open":
         lines.append("metrics are shared without noise")
-    if derived.secure_aggregation and _has_site_effects(derived) and not _has_site_effects(earlier):
+    if _reveals_sites(earlier, derived):
         lines.append("site effects reveal each site's size, outcome rate and input means")
     persons = [each.table.person if each.table else None for each in (earlier, derived)]
     if earlier.protects_persons and derived.protects_persons and persons[0] != persons[1]:
@@ -48,7 +48,18 @@ def _default_epsilon(settings: FederationSettings) -> float:
 
 def _has_site_effects(settings: FederationSettings) -> bool:
     table = settings.table
-    return table is not None and table.is_regression and bool(table.regression.site_effects)
+    return table is not None and table.has_site_effects(len(settings.client))
+
+
+def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> bool:
+    """Return whether new site effects show what secure aggregation would hide.
+
+    Noised ones are part of the default models, which may follow a count or another report.
+    """
+    if not derived.secure_aggregation or not _has_site_effects(derived) or _has_site_effects(earlier):
+        return False
+    follows_report = earlier.table is not None and earlier.table.entry.is_report
+    return not (follows_report and derived.guarantee is not None)
 
 
 def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsilon: float) -> Iterator[str]:

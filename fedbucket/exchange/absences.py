@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from typing import Literal
 
 from fedbucket.exchange.documents import Document
-from fedbucket.exchange.sums import FIT, SumRound
+from fedbucket.exchange.sums import FIT, PAIRS, SumRound
 
 ABSENCES = "absences"  # metadata: `Absences` as JSON
 
@@ -33,7 +33,7 @@ class Absences(Document):
 def purpose_of(plan: Sequence[SumRound], round_: int) -> Purpose:
     """Return whether a round makes the result: each fitting round, or else the last. Without a plan, all do."""
     if any(planned.kind == FIT for planned in plan):
-        return "fitting" if plan[round_].kind == FIT else "other"
+        return "fitting" if plan[round_].kind in (FIT, PAIRS) else "other"
     return "fitting" if round_ >= len(plan) - 1 else "other"
 
 

@@ -21,6 +21,7 @@ State = Mapping[str, NDArray[np.float64]]
 
 SUM = "sum"  # the only tensor of an unmasked update
 FIT = "fit"  # the kind of the rounds that the setting `rounds` counts
+PAIRS = "pairs"  # further fitting rounds, for interactions
 
 
 @dataclass(frozen=True)
@@ -56,12 +57,14 @@ class Total:
         noise_sd: of each element.
         coverage: the share of all declared rows that these clients hold.
         parts: each client's own sum, in a study with per-site results.
+        absent: the clients that did not take part.
     """
 
     values: NDArray[np.float64]
     noise_sd: float
     coverage: float = 1.0
     parts: Mapping[str, "Total"] = field(default_factory=dict)
+    absent: tuple[str, ...] = ()
 
     @property
     def extrapolated(self) -> "Total":

@@ -80,6 +80,11 @@ class ModelKind(ABC):
         return self.has_model and table is not None and bool(table.inputs)
 
     @property
+    def calibration_remedy(self) -> str:
+        """What to do if the model's mean prediction is wrong at a site."""
+        return "Recalibrate it there before use, or fit the default model, which has an effect per site."
+
+    @property
     def run_extra(self) -> str:
         """The extra that a local run needs."""
         return "local" if self.needs_torch else "tables"

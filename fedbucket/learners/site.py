@@ -16,6 +16,7 @@ from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table, TrainSettings
 from fedbucket.exchange.stores import Store
+from fedbucket.learners.evaluation.site_calibration import Miscalibration
 from fedbucket.learners.personalization import Personalized
 from fedbucket.learners.sums.min_rows import Cell
 from fedbucket.results.scores import ConstantScores, Scores
@@ -134,6 +135,10 @@ class Site(ABC, Generic[Model]):
     @abstractmethod
     def score(self, model: Model, test: str | None = None) -> Scores | None:
         """Return the model's metrics with what their intervals need; None without rows to score."""
+
+    def check_calibration(self, model: Model) -> Miscalibration | None:
+        """Return how the model's mean prediction is clearly wrong on the site's rows; None if not, or if unknown."""
+        return None
 
     def score_own_rows(self, model: Model) -> Scores | None:
         """Return the scores on all of the site's rows, for a model that holds out none."""

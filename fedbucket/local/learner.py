@@ -14,6 +14,7 @@ from fedbucket.exchange.errors import NotFound, TaskError, TooFewRows
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.stores import ANY_SIZE
+from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibration
 from fedbucket.learners.kind import Functions
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import Site, SiteAccess
@@ -103,6 +104,14 @@ class LocalSites:
             log.warning("the model of %s was not personalised: %s", client, error)
             return {}
         return self._score(model, [client])
+
+    def calibration_notices(self, round_: int) -> list[Notice]:
+        """Return a warning of the sites at which global model `round_` is clearly miscalibrated."""
+        model = self._first.open_model(self._read_model(round_))
+        if model is None:
+            return []
+        by_site = {client: self._site(client).check_calibration(model) for client in self._roster}
+        return warn_of_miscalibration(by_site, self.kind.calibration_remedy)
 
     def row_dependence(self, client: str) -> Notice | None:
         """Return how the task of `client` lets one row affect others."""

@@ -1,6 +1,8 @@
-"""The effect of one column on a model's scores, as a summary records it."""
+"""The effects of columns, pairs of columns and sites on a model's scores, as a summary records them."""
 
-from typing import Literal
+from typing import Literal, Self
+
+from pydantic import model_validator
 
 from fedbucket.exchange.documents import Document
 
@@ -22,3 +24,31 @@ class Effect(Document):
     at: tuple[str, ...] | tuple[float, ...]
     values: tuple[tuple[float, ...], ...]
     otherwise: tuple[float, ...] | None
+
+
+class PairEffect(Document):
+    """What two columns add to the score together, beyond their own effects.
+
+    Attributes:
+        importance: the standard deviation of the effect, if the columns were independent.
+        at: for each column, its most frequent levels, or evenly spaced quantiles (dates in ordinal days).
+        values: the effect at each point of the first column and then of the second.
+    """
+
+    columns: tuple[str, str]
+    importance: float
+    at: tuple[tuple[str, ...] | tuple[float, ...], tuple[str, ...] | tuple[float, ...]]
+    values: tuple[tuple[float, ...], ...]
+
+    @model_validator(mode="after")
+    def _check_shape(self) -> Self:
+        if not all(self.at) or [len(row) for row in self.values] != [len(self.at[1])] * len(self.at[0]):
+            raise ValueError("expected one value for each combination of points")
+        return self
+
+
+class SiteEffect(Document):
+    """What a site adds to each score, compared with the average site."""
+
+    site: str
+    values: tuple[float, ...]

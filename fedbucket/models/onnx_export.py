@@ -54,6 +54,7 @@ def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
     )
     described = {"table": table.to_bytes().decode(), "privacy": model.privacy}
     described["inputs"] = "\n".join(describe_inputs(model, declared))
+    described["notices"] = "\n".join(notice.line for notice in model.notices)
     helper.set_model_props(exported, {"classes": json.dumps(model.classes), **described})
     checker.check_model(exported)
     return bytes(exported.SerializeToString())

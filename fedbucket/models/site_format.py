@@ -3,10 +3,16 @@
 from pathlib import Path
 
 from fedbucket.exchange.errors import FedbucketError, SettingsError
-from fedbucket.exchange.settings import Table, read_client
+from fedbucket.exchange.settings import Table, read_client, read_toml
 from fedbucket.tables.detection import detect
 from fedbucket.tables.file_section import column_heading, format_declaration, toml_value
 from fedbucket.tables.sources import Source
+
+
+def find_client_file(model: str, client: Path | None) -> Path | None:
+    """Return the client.toml that `--client` names, or else the place of the model if it is one."""
+    is_client = client is None and model.endswith(".toml") and "id" in read_toml(Path(model))
+    return Path(model) if is_client else client
 
 
 def list_unapplied(model: str, client: Path | None, table: Table) -> list[str]:

@@ -152,8 +152,13 @@ class TableModel:
         """Return what `at_horizon` does, from a site's parsed rows."""
         return self.at_horizon(horizon)
 
+    @property
+    def sites(self) -> tuple[str, ...]:
+        """The clients that have an effect of their own in the model."""
+        return self.table.regression.site_effects if self.table.is_regression else ()
+
     def at_site(self, client: str) -> "TableModel":
-        """Return the model that predicts for a client's rows. It differs only for a regression with site effects.
+        """Return the model that predicts for a client's rows. It differs only for a model with site effects.
 
         Example:
             model.at_site("lyon").predict_proba(frame)

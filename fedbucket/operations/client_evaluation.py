@@ -9,6 +9,7 @@ from fedbucket.exchange.errors import NotFound, SettingsError, TaskError
 from fedbucket.exchange.public import newest_model, read_settings
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
 from fedbucket.exchange.stores import ANY_SIZE, Store
+from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibration
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
 from fedbucket.results.scores import ClientEvaluation
@@ -55,6 +56,8 @@ def evaluate_global_model(
             federation=federation, round=newest, federated=in_sample, alone=None, constant=None, held_out=False
         )
     federated = site.score(model)
+    by_site = {client.id: site.check_calibration(model)}
+    notices = warn_of_miscalibration(by_site, kind.calibration_remedy, with_figures=True)
     local_model = site.fit_baseline() if federated else None
     local_only = None if local_model is None else site.score(local_model)
     if federated is None or local_only is None:
@@ -63,5 +66,10 @@ def evaluate_global_model(
             "for the split 'validation'; for a table, run `fedbucket check` on this client"
         )
     return ClientEvaluation(
-        federation=federation, round=newest, federated=federated, alone=local_only, constant=site.score_constant()
+        federation=federation,
+        round=newest,
+        federated=federated,
+        alone=local_only,
+        constant=site.score_constant(),
+        notices=tuple(notices),
     )

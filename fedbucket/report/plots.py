@@ -6,8 +6,9 @@ from markupsafe import Markup
 
 from fedbucket.report.axes import FittedAxis, fit_axis
 from fedbucket.report.charts import curve_chart
+from fedbucket.report.heat_maps import draw_heat_map
 from fedbucket.report.svg import Chart, canvas, gutter, tag, text
-from fedbucket.results.exhibits import DotPlot, Figure, LinePlot, Mark, Plot, RoundsPlot, Series
+from fedbucket.results.exhibits import DotPlot, Figure, HeatMap, LinePlot, Mark, Plot, RoundsPlot, Series
 from fedbucket.wording import brief
 
 COLOURS = 6  # the classes series-0 to series-5 of report.css
@@ -23,6 +24,8 @@ def draw_figure(figure: Figure) -> list[tuple[str, Chart]]:
 
 def draw_plot(plot: Plot, height: int) -> Chart:
     """Return a plot. That of a `DotPlot` is as high as its rows need."""
+    if isinstance(plot, HeatMap):
+        return draw_heat_map(plot)
     if isinstance(plot, RoundsPlot):
         return curve_chart(plot.result, plot.scored, plot.void, plot.constant, height)
     return _draw_dots(plot) if isinstance(plot, DotPlot) else _draw_lines(plot, height)

@@ -142,7 +142,20 @@ class RoundsPlot:
     constant: str
 
 
-Plot = LinePlot | DotPlot | RoundsPlot
+@dataclass(frozen=True)
+class HeatMap:
+    """A coloured cell for each of `rows` and `columns`. The colours are strongest at ±`limit`, and vanish at 0."""
+
+    title: str
+    x_label: str
+    y_label: str
+    columns: tuple[str, ...]
+    rows: tuple[str, ...]
+    values: tuple[tuple[float, ...], ...]
+    limit: float
+
+
+Plot = LinePlot | DotPlot | RoundsPlot | HeatMap
 
 
 @dataclass(frozen=True)

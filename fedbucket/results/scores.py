@@ -7,6 +7,7 @@ from statistics import fmean, stdev
 from typing import Literal
 
 from fedbucket.exchange.documents import Document
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.records import Metrics
 
 Answer = Literal["majority class", "mean"]
@@ -50,6 +51,7 @@ class ClientEvaluation(Document):
         alone: trained to convergence on the client's data only, without noise; None unless rows are `held_out`.
         constant: None for a NumPy task, whose targets only its own code sees, and unless rows are `held_out`.
         held_out: false for a model that was fitted on all rows, whose scores on them are optimistic.
+        notices: what the client must know before it uses the model.
     """
 
     federation: str
@@ -58,6 +60,7 @@ class ClientEvaluation(Document):
     alone: Scores | None
     constant: ConstantScores | None
     held_out: bool = True
+    notices: tuple[Notice, ...] = ()
 
 
 class Gain(Document):

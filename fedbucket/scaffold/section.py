@@ -38,6 +38,8 @@ def _format_settings(table: Table) -> Iterator[str]:
     """Yield a line for each single value that the published settings have."""
     comments = {"per_site": "         # every party sees each site's own figures"}
     comments["outcome_required"] = "  # the target was guessed, so counts and baseline tables keep rows without it"
+    comments["pairs"] = '          # pairwise interactions: true, false, or "auto" if the rows and the noise allow them'
+    comments["site_effects"] = "     # an intercept per site, which shows each site's size and outcome rate"
     if not table.uses_sums:
         comments["model"] = '          # or "mlp", with a hidden layer'
     for name, value in table.model_dump(mode="json").items():

@@ -22,6 +22,7 @@ from fedbucket.exchange.settings.fields import (
     absent_unless_used,
 )
 from fedbucket.exchange.settings.models import MODELS, SUM_MODELS
+from fedbucket.exchange.settings.pairs import count_pair_rounds
 from fedbucket.exchange.settings.privacy import Guarantee, Privacy
 from fedbucket.exchange.settings.secure_aggregation import SecureAggregation
 from fedbucket.exchange.settings.strategy import FedAvg, Strategy
@@ -203,7 +204,8 @@ class FederationSettings(Message):
         """How many rounds the federation has, including those that learn ranges or evaluate the model."""
         if self.table is None:
             return self.rounds
-        return self.rounds + self.table.entry.count_extra_rounds(self.table, is_private=self.guarantee is not None)
+        extra = self.table.entry.count_extra_rounds(self.table, is_private=self.guarantee is not None)
+        return self.rounds + extra + count_pair_rounds(self)
 
     @property
     def longest_wait(self) -> int:

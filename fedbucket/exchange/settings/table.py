@@ -31,6 +31,7 @@ __all__ = [
     "Table",
 ]
 
+MOST_SITE_EFFECTS = 200  # of the additive model: each is a row and a column of its curvature
 FEWEST_PATTERNS = 200  # combinations of inputs, below which a fifth of them is no fair sample
 
 
@@ -53,6 +54,10 @@ class Table(ModelSections):
     """Whether statistics and counts leave out the rows without a target, as every other study does."""
     model: ModelName
     """The model to fit, or the figures to publish: a name in `MODELS`."""
+    pairs: bool | Literal["auto"] = Field(False, exclude_if=lambda pairs: not pairs)
+    """Whether the additive model has pairwise interactions. "auto" decides by the declared rows and the noise."""
+    site_effects: bool = Field(False, exclude_if=lambda site_effects: not site_effects)
+    """Whether the additive model has an effect per site. A regression has this setting in its own section."""
     person: Text | None = Field(None, exclude_if=absent_unless_used)
     """The column that identifies a person. It is never an input, a person is held out as a whole, and rows without it
     are left out. With privacy.unit = "person", ε holds for all rows of a person together."""
@@ -215,6 +220,12 @@ class Table(ModelSections):
     def exact_extra_rounds(self) -> int:
         """The same without privacy."""
         return self.entry.count_extra_rounds(self, is_private=False)
+
+    def has_site_effects(self, sites: int) -> bool:
+        """Return whether its model has an effect for each of so many sites."""
+        if self.is_regression:
+            return bool(self.regression.site_effects)
+        return self.model == "additive" and self.site_effects and 1 < sites <= MOST_SITE_EFFECTS
 
     def without_labels(self) -> "Table":
         """Return the table without its noun, and its columns' labels and units. A model fits both alike."""

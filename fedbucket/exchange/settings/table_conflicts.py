@@ -9,6 +9,7 @@ from fedbucket.exchange.settings.cohort import MAX_GROUPS
 from fedbucket.exchange.settings.columns import Category, Numeric
 from fedbucket.exchange.settings.fields import SMALLEST
 from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD, REPORTS, allows_section
+from fedbucket.exchange.settings.pairs import find_pair_conflicts
 
 if TYPE_CHECKING:
     from fedbucket.exchange.settings.table import Table
@@ -55,6 +56,7 @@ def find_conflicts(table: Table) -> Iterator[str]:
     else:
         yield from _task_conflicts(table)
         yield from _method_conflicts(table)
+        yield from find_pair_conflicts(table)
         for name in table.sections:
             yield from MODELS[name].find_section_conflicts(table)
 

@@ -25,11 +25,13 @@ class Block:
     Attributes:
         features: their place among all features. Feature 0 is the constant 1.
         stored: the place of the term's matrix in the flat tensor of all matrices.
+        fixed: the matrix of a term that is no column, and so does not follow from the marginal counts.
     """
 
     term: Term
     features: slice
     stored: slice
+    fixed: Floats | None = None
 
     def matrix(self, basis: Floats) -> Floats:
         """Return the term's features at its nodes, shape (nodes, features)."""
@@ -65,14 +67,14 @@ def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_
         matrix[:levels, : levels - 1] = _CATEGORY * _centre(_contrasts(levels), mass[:levels])
         return matrix
     order = np.arange(1, matrix.shape[1])
-    waves = np.cos(np.pi * order * _ranks(np.clip(term.knots(knots), *ends), mass[:KNOTS])[:, None]) / order
+    waves = np.cos(np.pi * order * rank_knots(np.clip(term.knots(knots), *ends), mass[:KNOTS])[:, None]) / order
     matrix[:KNOTS, :-1] = _centre(waves, mass[:KNOTS])
     if uses_last_node or term.column.missing == "column":
         matrix[:, -1:] = _centre(np.eye(term.size)[:, -1:], mass)
     return matrix
 
 
-def _ranks(knots: Floats, mass: Floats) -> Floats:
+def rank_knots(knots: Floats, mass: Floats) -> Floats:
     """Return a rank from 0 to 1 for each knot. Sparse tails get more than their share of rows, to keep them apart."""
     widths = np.diff(knots)
     between = (mass[:-1] + mass[1:]) / 2 * (widths > 0)

@@ -4,16 +4,18 @@ The constants were chosen on the public tables of the quality benchmark, on subs
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import Category, Table
+from fedbucket.exchange.settings.pairs import MANY_ROWS
 from fedbucket.learners.sums.learner import Study
 
 MAX_FEATURES = 2048  # a curvature matrix of this size is an update of 17 MB
 
 _WAVES = (2, 12)  # the fewest and the most cosines of a numeric column
 _COMFORTABLE_FEATURES = 800  # wide tables get fewer cosines to stay near it
+_PAIRS, _DOUBTFUL_PAIRS = 0.7, 0.5  # of the budget for fitting; the latter for two classes on few rows
 _DESCRIPTION = (0.06, 0.5)  # the least and the most of the budget for the rounds before fitting
 
 
@@ -24,9 +26,19 @@ class Budget:
     ranges: float
     marginals: float
     fit: float
+    pairs: float = 0.0
 
 
 def divide_budget(study: Study) -> Budget:
+    """Return the shares. Interactions take theirs from the fit of the curves."""
+    budget = _divide_without_pairs(study)
+    if not study.pair_rounds:
+        return budget
+    share = _DOUBTFUL_PAIRS if study.table.classes and study.rows < MANY_ROWS else _PAIRS
+    return replace(budget, fit=(1 - share) * budget.fit, pairs=share * budget.fit)
+
+
+def _divide_without_pairs(study: Study) -> Budget:
     """Return the shares. Few rows under loud noise need a large one to find the ranges at all."""
     columns = study.table.columns.values()
     numeric = sum(not isinstance(column, Category) for column in columns)

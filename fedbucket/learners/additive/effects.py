@@ -1,13 +1,14 @@
-"""The effect of each column of an additive model, in the column's own unit."""
+"""The effect of each column and each pair of an additive model, in the column's own unit."""
 
 import numpy as np
 
 from fedbucket.exchange.settings import Category
-from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.additive.model import AdditiveModel, Pair
 from fedbucket.learners.additive.nodes import KNOTS, Term
-from fedbucket.models.column_effects import Effect
+from fedbucket.models.column_effects import Effect, PairEffect
 from fedbucket.tables.encoding import Floats
 
+_QUANTILES, _LEVELS = 10, 16  # the most points of a number and of a category in a pair's heat map
 _TAIL = 0.01  # of the rows, left out at each end of a curve
 _DOUBTFUL_ROWS = 400  # so many rows at either end of a column may be noise
 
@@ -15,6 +16,42 @@ _DOUBTFUL_ROWS = 400  # so many rows at either end of a column may be noise
 def list_effects(model: AdditiveModel) -> list[Effect]:
     """Return the effect of every input column, the most important first."""
     return sorted((_effect(model, term) for term in model.terms), key=lambda effect: -effect.importance)
+
+
+def list_pair_effects(model: AdditiveModel) -> list[PairEffect]:
+    """Return the effect of every interaction, the most important first."""
+    return sorted((_pair_effect(model, pair) for pair in model.pairs), key=lambda effect: -effect.importance)
+
+
+def _pair_effect(model: AdditiveModel, pair: Pair) -> PairEffect:
+    first, second = _choose_points(model, pair.first), _choose_points(model, pair.second)
+    grid = {pair.first.name: np.repeat(first, len(second)), pair.second.name: np.tile(second, len(first))}
+    return PairEffect(
+        columns=(pair.first.name, pair.second.name),
+        importance=float(np.sqrt(pair.first.shares(model.mass) @ pair.table**2 @ pair.second.shares(model.mass))),
+        at=(_name_points(pair.first, first), _name_points(pair.second, second)),
+        values=tuple(map(_rounded, model.score_pair(pair, grid).reshape(len(first), -1))),
+    )
+
+
+def _choose_points(model: AdditiveModel, term: Term) -> np.ndarray:
+    """Return the indices of a category's most frequent levels, or round values near a number's quantiles."""
+    mass = model.mass[term.nodes][:-1]
+    if isinstance(term.column, Category):
+        return np.sort(np.argsort(-mass, kind="stable")[:_LEVELS])
+    central = _central_knots(model, term)
+    below = mass.sum() * (np.arange(_QUANTILES) + 0.5) / _QUANTILES
+    points = np.unique(term.knots(model.knots)[np.searchsorted(np.cumsum(mass), below)])
+    if len(points) < 3:  # most rows have one value
+        points = np.union1d(points, central[[0, -1]])
+    gap = float(np.median(np.diff(points))) if len(points) > 1 else 1.0
+    return np.unique(points.round(int(np.clip(-np.floor(np.log10(1.5 * gap)), -20, 20)))) + 0.0
+
+
+def _name_points(term: Term, points: np.ndarray) -> tuple[str, ...] | tuple[float, ...]:
+    if isinstance(term.column, Category):
+        return tuple(term.column.levels[index] for index in points)
+    return tuple(points.tolist())
 
 
 def _effect(model: AdditiveModel, term: Term) -> Effect:

@@ -80,6 +80,11 @@ class Design:
         ]
         self._rows, self._features = len(rows), int(blocks[-1].features.stop)
 
+    @property
+    def positions(self) -> list[Position]:
+        """Where the rows lie in each block's term."""
+        return [at for _, _, at in self._parts]
+
     def scores(self, weights: Floats) -> Floats:
         """Return X·weights, shape (n, outputs)."""
         weights = np.clip(weights, -_LARGEST_WEIGHT, _LARGEST_WEIGHT)

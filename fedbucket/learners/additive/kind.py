@@ -1,10 +1,12 @@
 """The additive model as a kind of model."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
 from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.sums import State
 from fedbucket.learners.additive.baseline import fit_without_noise
@@ -13,9 +15,10 @@ from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.methods import choose_learner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.table_model import load_additive
+from fedbucket.learners.kind import Description
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import Study
-from fedbucket.models.table_model import TableModel
+from fedbucket.models.table_model import Predictor, TableModel
 from fedbucket.results.names import Names
 from fedbucket.tables.columns import Columns
 
@@ -24,9 +27,14 @@ if TYPE_CHECKING:
 
 
 class AdditiveKind(SumKind):
-    """One curve per column, for classification and regression."""
+    """One curve per column, with optional interactions and site effects, for classification and regression."""
 
     can_personalize = True
+    purposes: ClassVar[Mapping[str, str]] = {
+        **SumKind.purposes,
+        "screening": "to choose pairs",
+        "pairs": "to fit pairs",
+    }
 
     @classmethod
     def make_learner(cls, study: Study) -> AdditiveLearner:
@@ -43,6 +51,29 @@ class AdditiveKind(SumKind):
     @classmethod
     def refuse_too_wide(cls, table: Table) -> None:
         refuse_too_wide(table)
+
+    @property
+    def has_site_effects(self) -> bool:
+        """Whether the study fits an effect per site."""
+        return self.table.has_site_effects(len(self.settings.client))
+
+    @property
+    def calibration_remedy(self) -> str:
+        refit = "" if self.table.site_effects else ", or fit again with table.site_effects = true"
+        return f"Run `fedbucket client personalize` there{refit}."
+
+    def localize(self, model: Predictor, client: str) -> Predictor:
+        return model.at_site(client) if isinstance(model, AdditiveModel) else model
+
+    def describe(self) -> Description:
+        description = super().describe()
+        if not self.has_site_effects:
+            return description
+        visible = "Site effects make each site's size, outcome rate and input means visible"
+        notice = Notice("not-adjusted-for-site", f"{visible}, with noise.")
+        if self.settings.guarantee is None:
+            notice = Notice("site-effects", f"{visible}, without noise.", "Secure aggregation cannot hide them.")
+        return description._replace(notices=(*description.notices, notice))
 
     def describe_fit(self, names: Names) -> str:
         target = names.phrase(self.table.target)

@@ -1,23 +1,27 @@
 """The additive learner: its plan, and the dispatch of each round to the module that computes it.
 
-ranges × 3 → marginals → fit × rounds → evaluation × 2
+ranges × 3 → marginals → fit × rounds → with interactions: screening × 2 → pairs → evaluation × 2
 """
 
+from copy import copy
 from functools import cached_property
 from typing import Protocol
 
 import numpy as np
 
 from fedbucket.exchange.settings import Category
-from fedbucket.exchange.sums import FIT, SumRound
+from fedbucket.exchange.sums import FIT, PAIRS, SumRound
 from fedbucket.learners.additive.basis import blocks_of
 from fedbucket.learners.additive.defaults import choose_waves, divide_budget, refuse_too_wide
 from fedbucket.learners.additive.evaluation_sums import EvaluationSums
 from fedbucket.learners.additive.exact_newton import ExactNewton
 from fedbucket.learners.additive.fit_sums import Design, fit_sum
 from fedbucket.learners.additive.marginals import Marginals
+from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.nodes import terms_of
 from fedbucket.learners.additive.noisy_newton import NoisyNewton
+from fedbucket.learners.additive.pair_fit import SCREENING, PairFit
+from fedbucket.learners.additive.site_effects import SiteEffects
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
 from fedbucket.learners.sums.ranges import RangeFinder
@@ -56,10 +60,20 @@ class AdditiveLearner(SumLearner):
         self._ranges = RangeFinder(study, numeric, self._budget.ranges or 1.0)
         self._marginals = Marginals(terms, study.rows)
         self._blocks = blocks_of(study.table, choose_waves(study))
-        self._newton = (NoisyNewton if study.noise_sd else ExactNewton)(study, self._blocks, terms[-1])
+        self._client: str | None = None
+        self._sites = SiteEffects(study, self._blocks[-1]) if study.table.has_site_effects(len(study.sites)) else None
+        self._site_count = self._sites.count if self._sites else 0
+        self._pairs = PairFit(study, terms[:-1], self._site_count, self._budget.pairs) if study.pair_rounds else None
+        fitted = [*self._blocks, self._sites.block] if self._sites else self._blocks
+        self._newton = (NoisyNewton if study.noise_sd else ExactNewton)(study, fitted, terms[-1])
         self._evaluation = evaluation or EvaluationSums(study.table, study.noise_sd > 0)
         self._first_fit = study.table.range_rounds + 1
-        self._first_evaluation = self._first_fit + study.rounds
+        self._first_evaluation = self._first_fit + study.rounds + study.pair_rounds
+
+    def for_site(self, client: str) -> SumLearner:
+        own = copy(self)
+        own._client = client
+        return own
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
@@ -67,56 +81,98 @@ class AdditiveLearner(SumLearner):
         fits = map(self._newton.layout, range(self.study.rounds))
         return (
             *(SumRound("ranges", self._ranges.size, share) for share in ranges),
-            SumRound("marginals", self._marginals.size, self._budget.marginals),
+            SumRound("marginals", self._marginals.size + self._site_count, self._budget.marginals),
             *(SumRound(FIT, layout.size, self._budget.fit * share) for layout, share in fits),
+            *(self._pairs.plan if self._pairs else ()),
             *(SumRound("evaluation", self._evaluation.size, share, held_out=True) for share in SHARES),
         )
 
     def initial_state(self) -> State:
         state = {**self._ranges.initial_state(), **self._evaluation.initial_state()}
         state |= self._marginals.prepare(self._ranges.distributions(state))
+        state |= self._sites.initial_state() if self._sites else {}
         return state | self._start_fit(state, None)
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
-        match self.plan[round_].kind:
+        kind = self.plan[round_].kind
+        if self._sites:
+            rows = self._sites.mark(rows, self._client)
+        match kind:
             case "ranges":
                 return self._ranges.sum_rows(state, rows)
             case "marginals":
-                return self._marginals.sum_rows(state, rows)
+                counts = self._marginals.sum_rows(state, rows)
+                return self._sites.append_counts(counts, rows) if self._sites else counts
             case "evaluation":
+                model = AdditiveModel.from_state(self.study.table, state).at_site(self._client)
+                state = {**state, "model.intercept": model.site_intercept}
                 return self._evaluation.sum_rows(round_ - self._first_evaluation, state, rows)
+        design = Design(self._newton.blocks, state, rows)
+        if self._pairs and kind in (SCREENING, PAIRS):
+            sum_pairs = self._pairs.sums.screen if kind == SCREENING else self._pairs.sums.fit
+            return sum_pairs(state, rows, design.positions, design.scores(state["fit.average"])[:, 0])
         layout, _ = self._newton.layout(round_ - self._first_fit)
-        design = Design(self._blocks, state, rows)
         return fit_sum(layout, design, state, rows, self.study.table.target, private=self.study.noise_sd > 0)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Return the tensors that a round changes. After a void round, the next one works with what is known."""
-        match self.plan[round_].kind:
+        kind = self.plan[round_].kind
+        match kind:
             case "ranges":
                 state = {**state, **(self._ranges.step(state, total) if total else {})}
                 is_last = self.plan[round_ + 1].kind != "ranges"
                 return {**state, **(self._marginals.prepare(self._ranges.distributions(state)) if is_last else {})}
             case "marginals":
-                state = {**state, **(self._marginals.step(state, total) if total else {})}
-                return {**state, **self._start_fit(state, total)}
+                return self._step_marginals(state, total)
             case "evaluation":
                 return self._evaluation.step(round_ - self._first_evaluation, state, total) if total else {}
         if total is None:
             return {}
-        state = {**state, **self._newton.step(self._newton.layout(round_ - self._first_fit)[0], state, total)}
-        return {**state, **self._curves(state), "model.fitted_rounds": state["model.fitted_rounds"] + 1}
+        if self._pairs and kind == SCREENING:
+            return self._pairs.screen(state, total)
+        if self._pairs and kind == PAIRS:
+            state = {**state, **self._pairs.step(state, total)}
+        else:
+            state = self._step_curves(round_ - self._first_fit, state, total)
+        return {**state, **self._publish(state)}
+
+    def _step_marginals(self, state: State, total: Total | None) -> State:
+        if total and self._sites:
+            counts, total = self._sites.take_counts(total)
+            state = {**state, **counts}
+        state = {**state, **(self._marginals.step(state, total) if total else {})}
+        return {**state, **self._start_fit(state, total)}
+
+    def _step_curves(self, index: int, state: State, total: Total) -> State:
+        layout, _ = self._newton.layout(index)
+        if self._sites:
+            state = {**state, "fit.site_rounds": state["fit.site_rounds"] + ~self._sites.find_absent(total)}
+            total = self._sites.hold_absent(layout, state, total)
+        changed = self._newton.step(layout, state, total)
+        return {**state, **changed, "model.fitted_rounds": state["model.fitted_rounds"] + 1}
 
     def _start_fit(self, state: State, marginals: Total | None) -> dict[str, Floats]:
-        noise_sd = (
-            marginals.extrapolated.noise_sd if marginals else self.study.rows / 30
-        )  # little is known without them
-        start = self._newton.start(state, noise_sd / self._marginals.weights)
-        return {**start, **self._curves(start)}
+        # Little is known without the marginal counts.
+        noise_sd = marginals.extrapolated.noise_sd if marginals else self.study.rows / 30
+        start = dict(self._newton.start(state, noise_sd / self._marginals.weights))
+        if self._pairs:
+            start |= self._pairs.start(state)
+        return {**start, **self._publish({**state, **start})}
 
-    def _curves(self, state: State) -> State:
-        """Return the averaged weights as curves in the target's own unit, which is all that prediction reads."""
+    def _publish(self, state: State) -> State:
+        """Return the averaged weights as effects in the target's own unit, which is all that prediction reads."""
         (centre, scale), average = state["fit.target"], state["fit.average"]
-        effects = np.zeros((self._marginals.size, average.shape[1]))
+        effects, levels = np.zeros((self._marginals.size, average.shape[1])), np.zeros(self._site_count + 1)
         for block in self._blocks:
             effects[block.term.nodes] = block.matrix(state["fit.basis"]) @ average[block.features]
-        return {"model.effects": scale * effects, "model.intercept": centre + scale * average[0]}
+        published: dict[str, Floats] = {}
+        if self._pairs:
+            pairs, curves, levels = self._pairs.read_fitted(state)
+            published["model.pair_weights"] = scale * pairs
+            for block, weights in zip(self._blocks, curves, strict=True):
+                effects[block.term.nodes, 0] += state["model.pair_basis"][block.term.nodes] @ weights
+        intercept = centre + scale * (average[0] + levels[-1])
+        if self._sites:
+            level, tensors = self._sites.publish(state, levels[:-1, None])
+            intercept, published = intercept + level, {**published, **tensors}
+        return published | {"model.effects": scale * effects, "model.intercept": intercept}

@@ -1,16 +1,41 @@
-"""A fitted additive model: the sum of an intercept and one curve per column."""
+"""A fitted additive model: the sum of an intercept, one curve per column, some interactions and the site's effect."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 
 from fedbucket.exchange.settings import Table
-from fedbucket.learners.additive.nodes import Term, terms_of
+from fedbucket.learners.additive.nodes import Term, interpolate_table, terms_of
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.softmax import class_probabilities as class_probabilities
 from fedbucket.tables.columns import Parsed
 from fedbucket.tables.encoding import Floats
+
+SITE_TENSOR = "model.site."  # and a client's id. Shape (1 + outputs,): its rows in the fit, and its effect
+PAIR_TENSORS = ("model.pair_columns", "model.pair_basis", "model.pair_weights")
+_LARGEST_FEATURE = 100.0  # keeps a pair's table finite, whatever the parent sends
+
+
+class Pair(NamedTuple):
+    """An interaction: what each combination of two columns' nodes adds to the score, beyond their own curves."""
+
+    first: Term
+    second: Term
+    left: Floats
+    right: Floats
+
+    @property
+    def table(self) -> Floats:
+        """The effect at each node of the first column and of the second: the product of its two factors."""
+        return self.left @ self.right.T
+
+
+def read_pairs(state: State, inputs: int) -> np.ndarray:
+    """Return the two inputs of each pair as valid indices, shape (pairs, 2)."""
+    return np.clip(state["model.pair_columns"], 0, inputs - 1).astype(np.int64)
 
 
 @dataclass(frozen=True)
@@ -25,6 +50,9 @@ class AdditiveModel:
         mass: shape (nodes,): the estimated training rows at each node.
         ranges: shape (columns, 2): the learned range of each term, the target last; zeros for a category.
         fitted_rounds: how many fitting rounds were completed.
+        pair_tensors: the `PAIR_TENSORS` of a model with interactions.
+        site_effects: by client, shape (outputs,): what it adds to the intercept, which is that of the average site.
+        site: the one of them for which the model predicts.
     """
 
     table: Table
@@ -34,13 +62,54 @@ class AdditiveModel:
     mass: Floats
     ranges: Floats
     fitted_rounds: int
+    pair_tensors: State = field(default_factory=dict)
+    site_effects: Mapping[str, Floats] = field(default_factory=dict)
+    site: str | None = None
 
     @classmethod
     def from_state(cls, table: Table, state: State) -> "AdditiveModel":
         """Return the model in the tensors of a global model."""
         tensors = (state[f"model.{name}"] for name in ("knots", "effects", "intercept", "mass", "ranges"))
         knots, effects, intercept, mass, ranges = tensors
-        return cls(table, knots, effects, intercept, mass, ranges, int(state["model.fitted_rounds"][0]))
+        pairs = {name: state[name] for name in PAIR_TENSORS if name in state}
+        sites = {name.removeprefix(SITE_TENSOR): own for name, own in state.items() if name.startswith(SITE_TENSOR)}
+        known = {site: own[1:] for site, own in sorted(sites.items()) if own[0] > 0}
+        return cls(table, knots, effects, intercept, mass, ranges, int(state["model.fitted_rounds"][0]), pairs, known)
+
+    def to_tensors(self) -> dict[str, Floats]:
+        """Return the tensors of a model with the same scores. The effect of `site` becomes part of its intercept."""
+        tensors = {f"model.{name}": getattr(self, name) for name in ("knots", "effects", "mass", "ranges")}
+        tensors |= {"model.intercept": self.site_intercept, "model.fitted_rounds": np.array([1.0 * self.fitted_rounds])}
+        return tensors | dict(self.pair_tensors)
+
+    def at_site(self, client: str | None) -> "AdditiveModel":
+        """Return the model for a client's rows. One without an effect of its own gets the average."""
+        return replace(self, site=client if client in self.site_effects else None)
+
+    def scaled(self, factor: float) -> "AdditiveModel":
+        """Return the model whose scores are `factor` times as large."""
+        tensors = self.to_tensors()
+        for name in tensors.keys() & {"model.effects", "model.intercept", "model.pair_weights"}:
+            tensors[name] = factor * tensors[name]
+        return AdditiveModel.from_state(self.table, tensors)
+
+    @property
+    def site_intercept(self) -> Floats:
+        """The intercept with the effect of `site`."""
+        return self.intercept if self.site is None else self.intercept + self.site_effects[self.site]
+
+    @cached_property
+    def pairs(self) -> list[Pair]:
+        """The fitted interactions."""
+        if not self.pair_tensors:
+            return []
+        basis, pairs = np.clip(self.pair_tensors["model.pair_basis"], -_LARGEST_FEATURE, _LARGEST_FEATURE), []
+        columns = read_pairs(self.pair_tensors, len(self.terms))
+        for indices, weights in zip(columns, self.pair_tensors["model.pair_weights"], strict=True):
+            first, second = (self.terms[index] for index in indices)
+            if weights.any():
+                pairs.append(Pair(first, second, basis[first.nodes] @ weights, basis[second.nodes]))
+        return pairs
 
     @cached_property
     def terms(self) -> list[Term]:
@@ -49,10 +118,16 @@ class AdditiveModel:
 
     def scores(self, rows: Parsed) -> Floats:
         """Return the scores of parsed rows, shape (n, outputs)."""
-        total = self.intercept[None, :]
+        total = self.site_intercept[None, :]
         for term in self.terms:
             total = total + term.locate(self.knots, rows).interpolate(self.effects[term.nodes])
+        for pair in self.pairs:
+            total = total + self.score_pair(pair, rows)[:, None]
         return total
+
+    def score_pair(self, pair: Pair, rows: Parsed) -> Floats:
+        """Return what an interaction adds to the scores of parsed rows, shape (n,)."""
+        return interpolate_table(pair.first.locate(self.knots, rows), pair.second.locate(self.knots, rows), pair.table)
 
     def outputs(self, rows: Parsed) -> Floats:
         """Return class probabilities, shape (n, classes), or the predicted values of a regression, shape (n, 1)."""
@@ -61,6 +136,6 @@ class AdditiveModel:
 
     def importance(self, term: Term) -> float:
         """Return the standard deviation of a column's effect over the training rows, averaged over the outputs."""
-        share = self.mass[term.nodes] / max(self.mass[term.nodes].sum(), 1e-12)
+        share = term.shares(self.mass)
         effects = self.effects[term.nodes]
         return float(np.sqrt((share @ (effects - share @ effects) ** 2).mean()))

@@ -46,9 +46,13 @@ class Newton(ABC):
         """
         knots, mass = state["model.knots"], state["model.mass"]
         matrices, squared_length = [], 1.0
-        for block, ends, noise_sd in zip(self.blocks, state["model.ranges"], noise_sds.tolist(), strict=False):
+        for index, block in enumerate(self.blocks):
+            if block.fixed is not None:
+                matrices.append(block.fixed)
+                squared_length += block.fixed[0] @ block.fixed[0]
+                continue
             own = mass[block.term.nodes]
-            matrices.append(matrix := build_matrix(block, knots, ends, own, noise_sd))
+            matrices.append(matrix := build_matrix(block, knots, state["model.ranges"][index], own, noise_sds[index]))
             squared_length += own @ (matrix**2).sum(axis=1) / own.sum()
         counts, weights = mass[self.target.nodes][:-1], np.zeros((self.features, self.outputs))
         scaling, output_shares = np.array([0.0, 1.0]), np.ones(1)

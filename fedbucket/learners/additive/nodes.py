@@ -51,6 +51,15 @@ class Position:
         )
 
 
+def interpolate_table(first: Position, second: Position, table: Floats) -> Floats:
+    """Return the rows' values, shape (n,), in a table over the nodes of two columns. It too works elementwise."""
+    lower, upper = (
+        table[nodes, second.lower] * (1 - second.fraction) + table[nodes, second.upper] * second.fraction
+        for nodes in (first.lower, first.upper)
+    )
+    return np.asarray(lower * (1 - first.fraction) + upper * first.fraction, np.float64)
+
+
 @dataclass(frozen=True)
 class Term:
     """One column of the model.
@@ -71,6 +80,10 @@ class Term:
     def knots(self, all_knots: Floats) -> Floats:
         """Return a numeric column's knots in order, from a tensor with one element per node."""
         return np.sort(all_knots[self.nodes][:KNOTS])
+
+    def shares(self, mass: Floats) -> Floats:
+        """Return the share of the rows at each of its nodes, from the rows at the nodes of all columns."""
+        return mass[self.nodes] / max(float(mass[self.nodes].sum()), 1e-12)
 
     def locate(self, all_knots: Floats, rows: Parsed) -> Position:
         """Return the rows' positions. A value beyond the outer knots counts as the nearer one."""

@@ -4,8 +4,8 @@ import numpy as np
 from onnx import TensorProto
 
 from fedbucket.exchange.settings import Category
-from fedbucket.learners.additive.model import AdditiveModel
-from fedbucket.learners.additive.nodes import KNOTS
+from fedbucket.learners.additive.model import AdditiveModel, Pair
+from fedbucket.learners.additive.nodes import KNOTS, Term
 from fedbucket.models.onnx_export import within_agreed_range
 from fedbucket.models.onnx_graph import Graph
 from fedbucket.tables.encoding import Floats
@@ -13,19 +13,31 @@ from fedbucket.tables.encoding import Floats
 
 def additive_scores(graph: Graph, model: AdditiveModel, parsed: dict[str, str]) -> str:
     """Return the scores, as `TableModel.add_onnx_scores` specifies them."""
-    scores = graph.constant(model.intercept.astype(np.float64))
+    scores = graph.constant(model.site_intercept.astype(np.float64))
     for term in model.terms:
-        effects = model.effects[term.nodes].astype(np.float64)
-        if isinstance(term.column, Category):
-            effect = graph.op("Gather", effects, parsed[term.name])
-        else:
-            values, missing = within_agreed_range(graph, term.column, parsed[term.name], 0.0)
-            curve = _interpolate(graph, values, term.knots(model.knots).astype(np.float64), effects[:KNOTS])
-            effect = graph.op("Where", graph.as_column(missing), effects[KNOTS], curve)
-        scores = graph.op("Add", scores, effect)
+        scores = graph.op("Add", scores, _look_up(graph, model, term, parsed, model.effects[term.nodes]))
+    for pair in model.pairs:
+        scores = graph.op("Add", scores, _score_pair(graph, model, pair, parsed))
     if len(model.table.classes) == 2:
         return graph.op("Mul", scores, [0.0, 1.0])  # the first class has the logit 0
     return scores
+
+
+def _score_pair(graph: Graph, model: AdditiveModel, pair: Pair, parsed: dict[str, str]) -> str:
+    """Return an interaction's values, shape (n, 1)."""
+    first = _look_up(graph, model, pair.first, parsed, pair.left)
+    second = _look_up(graph, model, pair.second, parsed, pair.right)
+    return graph.op("ReduceSum", graph.op("Mul", first, second), [1], keepdims=1)
+
+
+def _look_up(graph: Graph, model: AdditiveModel, term: Term, parsed: dict[str, str], at_nodes: Floats) -> str:
+    """Return the rows' values, shape (n, k), from those at a term's nodes, shape (nodes, k)."""
+    at_nodes = at_nodes.astype(np.float64)
+    if isinstance(term.column, Category):
+        return graph.op("Gather", at_nodes, parsed[term.name])
+    values, missing = within_agreed_range(graph, term.column, parsed[term.name], 0.0)
+    curve = _interpolate(graph, values, term.knots(model.knots).astype(np.float64), at_nodes[:KNOTS])
+    return graph.op("Where", graph.as_column(missing), at_nodes[KNOTS], curve)
 
 
 def _interpolate(graph: Graph, values: str, knots: Floats, effects: Floats) -> str:

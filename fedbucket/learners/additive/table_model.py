@@ -1,20 +1,22 @@
 """A fitted additive model as users get it: with its ranges, evaluation, effects and ONNX form."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.exchange.errors import InvalidTensorFile
 from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Category, Table
-from fedbucket.learners.additive.effects import list_effects
+from fedbucket.learners.additive.effects import list_effects, list_pair_effects
 from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
-from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.additive.model import PAIR_TENSORS, SITE_TENSOR, AdditiveModel
 from fedbucket.learners.additive.nodes import count_outputs, terms_of
+from fedbucket.learners.additive.pair_basis import WIDTH, count_pairs
 from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.models.explanation import Explanation
 from fedbucket.models.table_model import TableModel, check_tensors
+from fedbucket.results.stored_notices import store_notices
 from fedbucket.tables.columns import Parsed
 
 if TYPE_CHECKING:
@@ -22,6 +24,11 @@ if TYPE_CHECKING:
 
 _VALUES_OF_A_NUMBER, _FEW_COMBINATIONS = 100, 10_000  # as many values as an age in years has
 _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combinations (table.holdout)"
+_OF_AVERAGE_SITE = (
+    "not-adjusted-for-site",
+    "mean-intercept",
+)  # the codes of notices on predictions, and not on the study
+_LARGE_SITE_EFFECT = 0.4  # in log-odds, or in standard deviations of the target
 _GROUPS_HELD_OUT = Notice(
     "narrow-intervals",
     "The model has few inputs, and rows with the same inputs are held out together.",
@@ -46,10 +53,39 @@ class AdditiveTableModel(TableModel):
     @property
     def results(self) -> dict[str, Any]:
         effects = list_effects(self.predictor) if self.is_fitted else []
-        return super().results | {"effects": [effect.model_dump(mode="json") for effect in effects]}
+        optional = {
+            "pair_effects": [effect.model_dump(mode="json") for effect in list_pair_effects(self.predictor)],
+            "site_effects": [
+                {"site": site, "values": own.tolist()} for site, own in self.predictor.site_effects.items()
+            ],
+        }
+        return {
+            **super().results,
+            **store_notices(self._list_study_notices()),
+            "effects": [effect.model_dump(mode="json") for effect in effects],
+            **{name: entries for name, entries in optional.items() if entries},
+        }
+
+    @property
+    def sites(self) -> tuple[str, ...]:
+        return tuple(self.predictor.site_effects)
+
+    def at_site(self, client: str) -> TableModel:
+        if not self.sites:
+            return self
+        notices = self._list_study_notices()
+        if client not in self.sites:
+            sentence = f"The model was fitted without rows of {client} and predicts for the average site."
+            notices.append(Notice("mean-intercept", sentence, remedy="Validate it on that site's rows first."))
+        return replace(self, predictor=self.predictor.at_site(client), notices=tuple(notices), warnings=())
+
+    def _list_study_notices(self) -> list[Notice]:
+        return [notice for notice in self.notices if notice.code not in _OF_AVERAGE_SITE]
 
     @property
     def averages(self) -> tuple[float, ...] | None:
+        if self.predictor.pairs and not self.classes:  # a pair of correlated columns has a mean effect
+            return (_describe_target(self.predictor)[0],)
         if not self.classes:
             return (float(self.predictor.intercept[0]),)  # every column's mean effect is about 0
         rows = self.predictor.mass[terms_of(self.table)[-1].nodes][:-1]
@@ -62,6 +98,10 @@ class AdditiveTableModel(TableModel):
         for term in model.terms:
             effects = term.locate(model.knots, row).interpolate(model.effects[term.nodes])
             terms[term.name,] = tuple(effects[0].tolist())
+        for pair in model.pairs:
+            terms[pair.first.name, pair.second.name] = (float(model.score_pair(pair, row)[0]),)
+        if model.site is not None:
+            terms[()] = tuple(model.site_effects[model.site].tolist())
         return Explanation("odds" if self.classes else "value", "the average for that input", terms)
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
@@ -73,7 +113,7 @@ class AdditiveTableModel(TableModel):
 def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
     """Return the model in a file; raises InvalidTensorFile if it is damaged."""
     table, state = file.table, file.state
-    check_tensors(file, _list_shapes(table), source)
+    check_tensors(file, _list_shapes(table) | _list_optional_shapes(file), source)
     model = AdditiveModel.from_state(table, state)
     if file.is_personalized:
         return AdditiveTableModel(model, file.privacy, is_fitted=True)
@@ -85,10 +125,29 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
         evaluation = Evaluation(withheld=_NONE_HELD_OUT)
     elif evaluation is not None and not evaluation.withheld and _holds_out_groups(table):
         notices += (_GROUPS_HELD_OUT,)
+    if model.site_effects:
+        notices += (_describe_average_site(model),)
     is_fitted = model.fitted_rounds > 0
     return AdditiveTableModel(
         model, file.privacy, is_fitted, evaluation=evaluation, notices=notices if is_fitted else ()
     )
+
+
+def _describe_target(model: AdditiveModel) -> tuple[float, float]:
+    """Return the mean and the standard deviation of a numeric target within its learned range."""
+    target = terms_of(model.table)[-1]
+    values, rows = target.knots(model.knots).clip(*model.ranges[-1]), model.mass[target.nodes][:-1].clip(1e-12)
+    mean = float(rows @ values / rows.sum())
+    return mean, math.sqrt(rows @ (values - mean) ** 2 / rows.sum())
+
+
+def _describe_average_site(model: AdditiveModel) -> Notice:
+    """Return that no site is chosen: a warning if that makes a large difference, and otherwise a note."""
+    unit = 1.0 if model.table.classes else _describe_target(model)[1]
+    sentence, remedy = "The predictions are for the average site.", "Choose yours with --client or at_site."
+    if max(abs(effect).max() for effect in model.site_effects.values()) < _LARGE_SITE_EFFECT * unit:
+        return Notice("not-adjusted-for-site", sentence, remedy=remedy)
+    return Notice("mean-intercept", sentence, "Some sites differ widely from it.", remedy)
 
 
 def _holds_out_groups(table: Table) -> bool:
@@ -110,3 +169,15 @@ def _list_shapes(table: Table) -> dict[str, tuple[int, ...]]:
         "model.ranges": (len(terms), 2),
         "model.fitted_rounds": (1,),
     }
+
+
+def _list_optional_shapes(file: TableModelFile) -> dict[str, tuple[int, ...]]:
+    """Return the shapes for the site effects and interactions of a file that has any."""
+    inputs, outputs = terms_of(file.table)[:-1], count_outputs(file.table)
+    shapes: dict[str, tuple[int, ...]] = {name: (1 + outputs,) for name in file.state if name.startswith(SITE_TENSOR)}
+    if file.state.keys() & PAIR_TENSORS:
+        pairs = count_pairs(len(inputs))
+        shapes.update(
+            zip(PAIR_TENSORS, [(pairs, 2), (inputs[-1].nodes.stop, WIDTH), (pairs, WIDTH, WIDTH)], strict=True)
+        )
+    return shapes

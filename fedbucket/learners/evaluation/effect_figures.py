@@ -1,15 +1,26 @@
 """The effects of a model's columns as figures: a curve for a number or date, and a row per level for a category."""
 
 from collections.abc import Sequence
+from datetime import date
 
 from fedbucket.exchange.settings import Table
-from fedbucket.models.column_effects import Effect
-from fedbucket.results.exhibits import Axis, DotPlot, Figure, LinePlot, Mark, Point, Series
+from fedbucket.models.column_effects import Effect, PairEffect, SiteEffect
+from fedbucket.results.exhibits import Axis, DotPlot, Figure, HeatMap, LinePlot, Mark, Point, Series
 from fedbucket.results.names import Names, name_level
 from fedbucket.results.rounding import format_significant
 
 _LEADING = 6  # columns whose plots are not folded
 _MOST_LEVELS = 16
+_LEADING_PAIRS = 4
+_PAIRS_NOTE = (
+    "Orange raises the prediction and blue lowers it, on one scale for all pairs. Numbers are shown at evenly spaced "
+    "quantiles, and categories at their most frequent levels. Where two columns are correlated, some cells have no "
+    "rows and mean nothing. Faint patterns may be noise."
+)
+_SITES_NOTE = (
+    "The effects are adjusted for the inputs, and shrunk towards 0 as far as they are uncertain. They include "
+    "differences in recording and in whatever the inputs miss, and do not rank the sites."
+)
 _NOTE = (
     "The most important column comes first, and all share one scale. Importance is the standard deviation "
     "of the effect "
@@ -31,6 +42,49 @@ def present_effects(effects: Sequence[Effect], table: Table, names: Names) -> tu
     if not plots[_LEADING:]:
         return leading, []
     return leading, [Figure("smaller-effects", "Effects of the less important columns", tuple(plots[_LEADING:]))]
+
+
+def present_pairs(pairs: Sequence[PairEffect], table: Table, names: Names) -> tuple[list[Figure], list[Figure]]:
+    """Return the heat maps of the most important interactions, and those of the others. Either list may be empty."""
+    if not pairs:
+        return [], []
+    limit = max(abs(value) for pair in pairs for row in pair.values for value in row) or 1.0
+    plots = tuple(_map_pair(pair, limit, table, names) for pair in pairs)
+    caption = f"What each pair of columns adds to {_describe_score(table, names)}, beyond their own effects"
+    leading = [Figure("interactions", caption, plots[:_LEADING_PAIRS], (_PAIRS_NOTE,))]
+    if not plots[_LEADING_PAIRS:]:
+        return leading, []
+    return leading, [Figure("smaller-interactions", "The less important pairs", plots[_LEADING_PAIRS:])]
+
+
+def present_sites(effects: Sequence[SiteEffect], table: Table, names: Names) -> list[Figure]:
+    """Return the figure of the sites' effects; none for a model without them."""
+    if not effects:
+        return []
+    scores = table.classes if len(table.classes) > 2 else ("effect",)
+    rows = tuple((effect.site, tuple(map(Mark, effect.values))) for effect in effects)
+    caption = f"What each site adds to {_describe_score(table, names)}, compared with the average site"
+    plot = DotPlot("Effect of the site", Axis(reference=0.0), scores, rows)
+    return [Figure("site-effects", caption, (plot,), (_SITES_NOTE,))]
+
+
+def _map_pair(pair: PairEffect, limit: float, table: Table, names: Names) -> HeatMap:
+    (down, across), values = pair.columns, pair.values
+    rows, columns = (
+        _label_points(table.columns[name].kind, at) for name, at in zip(pair.columns, pair.at, strict=True)
+    )
+    title = f"{names.label(down)} with {names.phrase(across)} (importance {format_significant(pair.importance, 2)})"
+    if len("".join(columns)) > len("".join(rows)):  # long labels have more room beside the rows
+        down, across, rows, columns, values = across, down, columns, rows, tuple(zip(*values, strict=True))
+    return HeatMap(title, names.with_unit(across), names.with_unit(down), columns, rows, values, limit)
+
+
+def _label_points(kind: str, points: Sequence[str | float]) -> tuple[str, ...]:
+    if kind == "category":
+        return tuple(name_level(str(level)) for level in points)
+    if kind == "date":
+        return tuple(str(date.fromordinal(min(max(int(day), 1), date.max.toordinal()))) for day in points)
+    return tuple(f"{point:.10g}".replace("-", "\N{MINUS SIGN}") for point in points)
 
 
 def _describe_score(table: Table, names: Names) -> str:

@@ -5,9 +5,9 @@ from typing import Any
 
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings, Table
-from fedbucket.learners.evaluation.effect_figures import present_effects
+from fedbucket.learners.evaluation.effect_figures import present_effects, present_pairs, present_sites
 from fedbucket.learners.evaluation.figures import CalibrationBin, Evaluation
-from fedbucket.models.column_effects import Effect
+from fedbucket.models.column_effects import Effect, PairEffect, SiteEffect
 from fedbucket.results import exhibits
 from fedbucket.results.comparison import metric_order
 from fedbucket.results.exhibits import CI, Axis, Figure, LinePlot, Point, Row, Series
@@ -23,6 +23,7 @@ _EXACT_PLOTS = (
     "These plots were computed from the held-out rows without noise, which only a local run can do. They are outside "
     "the privacy guarantee."
 )
+INCLUDES_SITE = "Performance across sites includes the effect of the site, and can be lower within one."
 NO_BETTER_THAN_CONSTANT = Notice(
     "no-better-than-constant", "The model is not significantly better than a constant on held-out rows."
 )
@@ -42,6 +43,11 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
         return StudyResult("Prediction model", exhibits=tuple(stored), methods=(method,), last_stage="Used for fitting")
     effects = [parse_field(Effect, each, "effects") for each in summary.get("effects", ())]
     leading, further = present_effects(effects, table, names)
+    pairs = [parse_field(PairEffect, each, "pair_effects") for each in summary.get("pair_effects", ())]
+    sites = [parse_field(SiteEffect, each, "site_effects") for each in summary.get("site_effects", ())]
+    leading_pairs, further_pairs = present_pairs(pairs, table, names)
+    leading += [*leading_pairs, *present_sites(sites, table, names)]
+    further += further_pairs
     charts = [each for each in stored if isinstance(each, Figure)]
     tables = [] if evaluation.withheld else [_tabulate(evaluation, names)]
     return StudyResult(
@@ -56,7 +62,7 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
         ),
         details=(*further, *(each for each in stored if each not in charts)),
         estimates={} if evaluation.withheld else evaluation.metrics,
-        methods=(method, *_describe_methods(evaluation, settings, names)),
+        methods=(method, *_describe_additions(pairs, sites), *_describe_methods(evaluation, settings, names)),
         last_stage="Used for fitting",
     )
 
@@ -82,7 +88,10 @@ def _answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
         return Answer(f"A model of {outcome} was fitted, but ", "its quality is not known", ".")
     value, interval = format_ratio(evaluation.metrics[leading], CI).split(" ", 1)
     figure = f"a mean AUC of {value}" if len(table.classes) > 2 else f"an {label(leading)} of {value}"
-    return Answer(f"The model predicts {outcome} with ", figure, f" {interval} on {_describe_rows(evaluation, names)}.")
+    rows = _describe_rows(evaluation, names)
+    if _includes_site(names):
+        rows += ", including the effect of the site"
+    return Answer(f"The model predicts {outcome} with ", figure, f" {interval} on {rows}.")
 
 
 def _list_warnings(evaluation: Evaluation) -> Iterator[Notice]:
@@ -102,6 +111,8 @@ def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
             rows.append(Row(heading, (format_ratio(estimate), format_significant(estimate.error, 2))))
     noise = "the privacy noise, " if names.settings.guarantee else ""
     note = f"CI, confidence interval, which includes {noise}the binning and the sampling of rows."
+    if _includes_site(names):
+        note += f" {INCLUDES_SITE}"
     return exhibits.Table(
         "evaluation",
         f"Performance on {_describe_rows(evaluation, names)}",
@@ -154,6 +165,18 @@ def plot_calibration(points: Sequence[Point]) -> LinePlot:
     limits = (0.0, next((end for end in (0.05, 0.1, 0.2, 0.5) if 1.1 * largest <= end), 1.0))
     x, y = (Axis(name, "percent", limits) for name in ("Predicted risk", "Observed risk"))
     return LinePlot("Calibration", x, y, (Series("Calibration", tuple(points), is_scatter=True),), has_diagonal=True)
+
+
+def _includes_site(names: Names) -> bool:
+    settings = names.settings
+    return settings.table is not None and settings.table.has_site_effects(len(settings.client))
+
+
+def _describe_additions(pairs: Sequence[PairEffect], sites: Sequence[SiteEffect]) -> Iterator[str]:
+    if pairs:
+        yield f"We screened all pairs of inputs on the training rows, and added a smooth interaction for {len(pairs)}."
+    if sites:
+        yield f"Each site had its own intercept, shrunk towards their average. {INCLUDES_SITE}"
 
 
 def _describe_methods(evaluation: Evaluation, settings: FederationSettings, names: Names) -> Iterator[str]:

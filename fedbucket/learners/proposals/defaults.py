@@ -1,5 +1,6 @@
 """The defaults of a new study, for `new`, `start` and the console. Each kind's own ε is in its entry of `MODELS`."""
 
+from collections.abc import Mapping
 from typing import Any
 
 from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD
@@ -9,6 +10,8 @@ DELTA = 1e-5
 CLIP_NORM = 1.0
 DEADLINE = "2h"
 FEWEST_MASKED = 3  # clients: of two, each could subtract its own update from the sum
+ADDITIONS: Mapping[str, Any] = {"pairs": "auto", "site_effects": True}
+"""The settings of `[table]` that only the default model reads, with their values in a new study."""
 
 
 def choose_epsilon(model: str, source_model: str | None = None, inherited: float | None = None) -> float:

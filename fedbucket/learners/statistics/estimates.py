@@ -131,7 +131,8 @@ def counting(
     if guarantee is not None:
         content["privacy"] |= {"epsilon": epsilon, "clip_norm": 1.0, "debias": "exact"}
     content["table"] |= {"model": "counts" if only_counts else "statistics", "method": method}
-    content["table"] = {name: own for name, own in content["table"].items() if name not in ("validation", "per_site")}
+    dropped = ("validation", "per_site", "pairs", "site_effects")
+    content["table"] = {name: own for name, own in content["table"].items() if name not in dropped}
     if per_site:
         content["table"]["per_site"], content["secure_aggregation"] = True, None
         content["client"] = [entry | {"key": None} for entry in content["client"]]

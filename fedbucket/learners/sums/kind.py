@@ -259,6 +259,10 @@ class SumKind(ModelKind):
         """Return a client's training rows as its sums take them, for a model that depends on whose they are."""
         return rows
 
+    def localize(self, model: Predictor, client: str) -> Predictor:
+        """Return the model that predicts for a client's own rows."""
+        return model
+
     def list_splits(self) -> list[SplitBy]:
         """Return the parts of the rows that have sums of their own, to which a client's `min_rows` applies."""
         numbers = list_numbers(self.table.features) if self.has_model else []

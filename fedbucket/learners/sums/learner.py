@@ -11,6 +11,7 @@ import numpy as np
 from fedbucket.exchange.errors import InvalidTensorFile
 from fedbucket.exchange.masking.numbers import client_noise_sd
 from fedbucket.exchange.settings import FederationSettings, Table
+from fedbucket.exchange.settings.pairs import count_pair_rounds
 from fedbucket.exchange.sums import State, SumRound, Total
 from fedbucket.tables.columns import Columns, Split
 from fedbucket.tables.encoding import Floats
@@ -35,6 +36,7 @@ class Study:
         rows: the declared training rows of all clients.
         noise_sd: of one element in the total of all clients, if one round spent the whole budget; 0 without privacy.
         sites: the ids of all clients.
+        pair_rounds: how many rounds screen and fit pairwise interactions.
     """
 
     table: Table
@@ -42,6 +44,7 @@ class Study:
     rows: int
     noise_sd: float
     sites: tuple[str, ...] = ()
+    pair_rounds: int = 0
 
     def noise_at(self, share: float) -> float:
         """Return the noise in one element of a total that spends `share` of the budget."""
@@ -54,7 +57,7 @@ def study_of(settings: FederationSettings) -> Study:
     whole_budget, coverage = SumRound("", 1, 1.0), settings.asked / len(settings.client)
     noise_sd = client_noise_sd(settings, whole_budget) * math.sqrt(settings.asked) / coverage
     rows = sum(entry.examples for entry in settings.client)
-    return Study(settings.table, settings.rounds, rows, noise_sd, tuple(settings.roster))
+    return Study(settings.table, settings.rounds, rows, noise_sd, tuple(settings.roster), count_pair_rounds(settings))
 
 
 class SumLearner(ABC):
@@ -135,7 +138,7 @@ class SumLearner(ABC):
             # No honest total is larger, and beyond it a client could overflow the parent's arithmetic.
             largest = 1e9 * (self.study.rows + total.noise_sd)
             values = np.clip(total.values, -largest, largest) / ROW_NORM
-            total = Total(values, total.noise_sd / ROW_NORM, total.coverage)
+            total = Total(values, total.noise_sd / ROW_NORM, total.coverage, absent=total.absent)
         return self.sanitize({**state, **self.step(round_, state, total)})
 
     def sanitize(self, state: State) -> State:

@@ -91,6 +91,8 @@ def _unused(settings: FederationSettings) -> Iterator[str]:
         "secure_aggregation.lattice": getattr(settings.secure_aggregation, "lattice", None) is not None,
         "client.validation_examples": any(entry.validation_examples for entry in settings.client),
     }
+    if settings.table is not None and settings.table.is_regression:  # its own section has settings like these
+        others |= {"table.pairs": bool(settings.table.pairs), "table.site_effects": settings.table.site_effects}
     yield from (name for name, is_given in others.items() if is_given)
 
 

@@ -94,7 +94,9 @@ class FlowCountingLearner(SumLearner):
         state = self.sanitize(state)
         if total is not None and round_ in self._counting:
             state = {**state, **self.step(round_, state, total)}
-            total = Total(total.values[: -len(FATES)] / self._kept, total.noise_sd / self._kept, total.coverage)
+            total = replace(
+                total, values=total.values[: -len(FATES)] / self._kept, noise_sd=total.noise_sd / self._kept
+            )
         elif total is not None and self.plan[round_].held_out:
             total = replace(total, values=total.values / self._evaluated, noise_sd=total.noise_sd / self._evaluated)
         return self.sanitize({**state, **self.learner.advance(round_, _without_flow(state), total)})

@@ -17,6 +17,7 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import Table, TrainSettings
 from fedbucket.exchange.weights import layout
+from fedbucket.learners.evaluation.site_calibration import Miscalibration, find_miscalibration
 from fedbucket.learners.evaluation.table_metrics import measure, score_constant, score_outputs
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.learners.sums.learner import FITTED_ROUNDS
@@ -89,7 +90,16 @@ class SumSite(Site[Predictor]):
 
     def score(self, model: Predictor, test: str | None = None) -> Scores | None:
         rows = self.rows(test)
+        if test is None:
+            model = self.kind.localize(model, self.id)
         return score_outputs(model.outputs(rows.values), rows.values[self.table.target]) if len(rows) else None
+
+    def check_calibration(self, model: Predictor) -> Miscalibration | None:
+        """Check all rows: a fifth of them has too few events, and a mean is hardly overfitted."""
+        if not self.kind.holds_out_rows or self.table.encoder is not None:
+            return None
+        rows = join_columns(list(self.split))
+        return find_miscalibration(self.table, self.kind.localize(model, self.id).outputs(rows.values), rows)
 
     def measure(self, model: Predictor, test: str) -> Metrics:
         rows = self.rows(test)

@@ -13,6 +13,7 @@ from fedbucket.exchange.settings.validation import Score, Steps
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.sums import State
 from fedbucket.exchange.weights import layout
+from fedbucket.learners.evaluation.presentation import INCLUDES_SITE
 from fedbucket.learners.kind import Description
 from fedbucket.learners.sums.learner import Study, study_of
 from fedbucket.learners.sums.min_rows import SplitBy
@@ -25,6 +26,7 @@ from fedbucket.learners.validation.predictions import (
     event_of,
     find_complete,
     list_required,
+    load_model,
     open_pinned,
     pack_file,
     section_of,
@@ -131,6 +133,10 @@ class ValidationKind(ReportKind):
         flow = self.describe_rows(store, round_, state, {"used": results.overall.rows.within(0)}, used)
         notices = [*self._describe_overlap(), *results.list_warnings()]
         notices += [Notice("narrow-intervals", caveat) for caveat in results.caveats]
+        if section_of(self.table).model and {*load_model(unpack_pinned(self.table, state)).sites} & {
+            *self.settings.roster
+        }:
+            notices.append(Notice("not-adjusted-for-site", INCLUDES_SITE))
         if all(isinstance(figure, str) for figure in results.overall.figures.values()):
             notices.append(Notice("withheld", "Every figure is withheld: there are too few usable rows."))
         fields |= {"reading": f"{self.describe().model}.", **store_notices(notices)}

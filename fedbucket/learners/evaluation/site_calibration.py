@@ -1,0 +1,72 @@
+"""Whether a model's mean prediction is clearly wrong at one site. It reads exact rows, so it stays at that site."""
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+
+from fedbucket.exchange.notices import Notice
+from fedbucket.exchange.settings import Table
+from fedbucket.results.rounding import format_percent, format_significant
+from fedbucket.tables.columns import Columns
+from fedbucket.tables.encoding import Floats
+from fedbucket.wording import series
+
+_SIGNIFICANT = 4.0  # standard errors
+_ODDS_RATIO, _DEVIATIONS = 1.4, 0.3  # the least that matters: for a risk, and in standard deviations of the errors
+_FEWEST_ROWS = 30
+
+
+class Miscalibration(NamedTuple):
+    """A site's mean prediction and mean outcome. `level` is the class whose risk they are, if any."""
+
+    level: str | None
+    predicted: float
+    observed: float
+
+    def describe(self, site: str, with_figures: bool) -> str:
+        """Return it as a phrase, such as "north (risk of 'yes' too high)"."""
+        subject = "mean" if self.level is None else f"risk of {self.level!r}"
+        if not with_figures:
+            return f"{site} ({subject} too {'high' if self.predicted > self.observed else 'low'})"
+        predicted, observed = (
+            format_significant(each) if self.level is None else format_percent(each)
+            for each in (self.predicted, self.observed)
+        )
+        return f"{site} ({subject}: {predicted} predicted, {observed} observed)"
+
+
+def find_miscalibration(table: Table, outputs: Floats, rows: Columns) -> Miscalibration | None:
+    """Return the clearest gap between predictions and outcomes that is both large and statistically significant."""
+    targets, weights, units = rows.values[table.target], rows.weights, float(rows.weights.sum())
+    if units < _FEWEST_ROWS:
+        return None
+    predicted = weights @ outputs / units
+    if not table.classes:
+        mean = float(weights @ targets / units)
+        limit = float(np.std(outputs[:, 0] - targets)) * max(_DEVIATIONS, _SIGNIFICANT / math.sqrt(units))
+        limit = max(limit, _DEVIATIONS / 3 * float(np.std(targets)))  # a nearly perfect model has tiny errors
+        return Miscalibration(None, float(predicted[0]), mean) if abs(predicted[0] - mean) > limit else None
+    observed = np.bincount(targets, weights, len(table.classes)) / units
+    # The arcsine of a share's root has the variance 1/4n, also for a rare class.
+    angles = np.arcsin(np.sqrt((units * np.array([predicted, observed]) + 3 / 8) / (units + 3 / 4)))
+    is_large = 2 * np.abs(np.log(np.tan(angles[0]) / np.tan(angles[1]))) > math.log(_ODDS_RATIO)
+    scores = is_large * 2 * math.sqrt(units) * np.abs(angles[0] - angles[1])
+    index = 1 if len(table.classes) == 2 else int(scores.argmax())
+    if scores[index] <= _SIGNIFICANT:
+        return None
+    return Miscalibration(table.classes[index], float(predicted[index]), float(observed[index]))
+
+
+def warn_of_miscalibration(
+    by_site: Mapping[str, Miscalibration | None], remedy: str, with_figures: bool = False
+) -> list[Notice]:
+    """Return one warning that names every miscalibrated site; none if there is none.
+
+    Args:
+        with_figures: for the site's own people. A run's warnings are exported with its results, and so have none.
+    """
+    sites = [found.describe(site, with_figures) for site, found in by_site.items() if found]
+    detail = "" if with_figures else "This was checked without noise."
+    return [Notice("miscalibrated", f"The model is miscalibrated at {series(sites)}.", detail, remedy)] if sites else []

@@ -1,0 +1,86 @@
+"""The additive model's effect per site."""
+
+import numpy as np
+import pytest
+
+from fedbucket.learners.evaluation.site_calibration import find_miscalibration
+from fedbucket.learners.evaluation.table_metrics import auc
+from tests.learners.additive.sites import INPUTS, draw, fit_sites
+from tests.support.tables import table_of
+
+pytestmark = pytest.mark.lengthy
+LEVELS = {"hill": -2.5, "port": 0.0, "town": -1.0}
+
+
+def unequal_sites(classes=2):
+    """Age has no effect, but the sites with older patients have more events."""
+    return {site: draw(1500, seed, classes, level, level) for seed, (site, level) in enumerate(LEVELS.items())}
+
+
+def list_miscalibrated(model, sites):
+    outputs = {site: model.at_site(site).predictor.outputs(rows.values) for site, rows in sites.items()}
+    return [site for site, rows in sites.items() if find_miscalibration(model.table, outputs[site], rows)]
+
+
+@pytest.mark.parametrize("noise_sd", [0.0, 1.3])
+@pytest.mark.parametrize("classes", [0, 2, 3])
+def test_differences_between_sites_are_not_attributed_to_an_input(classes, noise_sd):
+    sites = unequal_sites(classes)
+    knowing, pooled = (fit_sites(sites, classes, noise_sd, site_effects=each)[0] for each in (True, False))
+    rows = sites["town"].values
+    older = rows | {"age": rows["age"] + 1}
+    of_age = [
+        abs((each.predictor.outputs(older) - each.predictor.outputs(rows))[:, 0].mean()) for each in (knowing, pooled)
+    ]
+    assert of_age[0] < 0.4 * of_age[1]
+    assert list_miscalibrated(knowing, sites) == []
+    assert "hill" in list_miscalibrated(pooled, sites)
+
+
+@pytest.mark.parametrize("pair_rounds", [0, 17])
+@pytest.mark.parametrize("noise_sd", [0.0, 1.3])
+def test_a_site_that_misses_rounds_keeps_its_effect(noise_sd, pair_rounds):
+    def absent(round_, kind):  # the marginals, every release of the curvature, and the last steps
+        return ["port"] if round_ in (3, 4, 7, 11, 18, 35) else []
+
+    model, _ = fit_sites(unequal_sites(), 2, noise_sd, pair_rounds, absent=absent)
+    effects = model.predictor.site_effects
+    assert effects["port"] - effects["hill"] == pytest.approx(2.5, abs=0.6)
+    assert list_miscalibrated(model, unequal_sites()) == []
+
+
+def test_a_site_that_never_answers_gets_the_average_and_a_warning():
+    sites = unequal_sites()
+    model, _ = fit_sites(sites, pair_rounds=17, absent=lambda *_: ["town"])
+    town, rows = model.at_site("port").at_site("town"), sites["town"].values
+    assert model.sites == ("hill", "port")
+    assert np.array_equal(town.predictor.scores(rows), model.predictor.scores(rows))
+    assert "without rows of town" in town.warnings[-1]
+
+
+def test_the_effects_of_equal_sites_are_shrunk_and_an_unusual_site_keeps_its_own():
+    sites = {f"s{seed}": draw(200, seed) for seed in range(12)}
+    model, state = fit_sites(sites, noise_sd=3.0)
+    assert np.std(list(model.predictor.site_effects.values())) < 0.4 * np.std(state["fit.average"][-12:])
+    assert [notice.severity for notice in model.notices] == ["note"]
+    model, _ = fit_sites(sites | {"s0": draw(200, 0, level=2.0)})
+    assert model.predictor.site_effects["s0"] > 1.2
+
+
+def test_the_evaluation_uses_each_site_s_effect_and_only_predictions_warn_of_the_average():
+    sites = unequal_sites()
+    model, _ = fit_sites(sites, noise_sd=0.0)
+    scores = np.concatenate([model.at_site(site).predictor.scores(rows.values)[:, 0] for site, rows in sites.items()])
+    events = np.concatenate([rows.values["y"] == 1 for rows in sites.values()])
+    assert model.evaluation.metrics["auc"].value == pytest.approx(auc(scores, events), abs=0.01)
+    assert [notice.code for notice in model.notices] == ["mean-intercept"]
+    assert model.at_site("hill").warnings == ()
+    assert model.results["notices"] == []
+
+
+@pytest.mark.parametrize("rate", [0.002, 0.05, 0.5])
+def test_true_risks_are_not_called_miscalibrated(rate):
+    table, rows, generator = table_of(INPUTS), draw(200, 0), np.random.default_rng(1)
+    for _ in range(1000):
+        rows.values["y"][:] = generator.random(200) < rate
+        assert find_miscalibration(table, np.tile([1 - rate, rate], (200, 1)), rows) is None
