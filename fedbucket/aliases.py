@@ -88,6 +88,7 @@ MOVED: Mapping[str, str] = {
     "learners.report_kind": "learners.sums.report_kind",
     "learners.row_flow": "learners.sums.row_flow",
     "learners.scores": "results.scores",
+    "learners.validation.pooling": "results.pooling",
     "learners.softmax": "learners.sums.softmax",
     "learners.statistics.counting": "learners.superseded.counting_task",
     "learners.statistics.histograms": "learners.superseded.fixed_histograms",

@@ -16,12 +16,14 @@ from typing import Any
 import click
 import numpy as np
 from numpy.typing import NDArray
+from statsmodels.duration.survfunc import SurvfuncRight
 
 from benchmarks.printing import publish
 from benchmarks.tables.regression import fit_sites, total_noise
-from benchmarks.tables.regression_tables import DEVELOPMENT, HELD_OUT, load_model
+from benchmarks.tables.regression_tables import DEVELOPMENT, HELD_OUT, REAL_SITES, load_model
 from benchmarks.tables.skewed_tables import SKEWED_DEVELOPMENT, SKEWED_HELD_OUT
 from fedbucket.exchange.settings import Table
+from fedbucket.learners.regression.curve_exhibits import find_median
 from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.sums.learner import Total
@@ -32,6 +34,7 @@ from fedbucket.tables.encoding import Floats
 _GROUPS = {
     "development": DEVELOPMENT,
     "held-out": HELD_OUT,
+    "real-sites": REAL_SITES,
     "skewed-development": SKEWED_DEVELOPMENT,
     "skewed-held-out": SKEWED_HELD_OUT,
 }
@@ -46,6 +49,7 @@ class Coverage:
     Attributes:
         widths: over that of the pooled robust interval; NaN where the interval is withheld.
         bands: whether each point of a survival curve contains the exact one.
+        medians: whether each interval of a median survival time contains Kaplan and Meier's median.
     """
 
     terms: list[str]
@@ -53,6 +57,7 @@ class Coverage:
     widths: Floats
     covers: NDArray[np.bool_]
     bands: list[bool]
+    medians: list[bool]
 
     def select(self, intercepts: bool) -> "Coverage":
         """Return the part for intercepts and site effects, or that for all other terms."""
@@ -76,7 +81,7 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
     random, pooled = np.random.default_rng(seed), fit_pooled(table, sites)
     truth, curves = {each.term: each for each in pooled.coefficients}, _exact_curves(table, sites)
     widths, covers = np.full((studies, len(truth)), np.nan), np.zeros((studies, len(truth)), np.bool_)
-    bands = []
+    bands, medians, exact_medians = [], [], _exact_medians(table, sites)
     for study in range(studies):
         results = estimate(fit_sites(table, [_resample(sites, random)], noise_sd, random))
         found = {each.term: each for each in results.coefficients}
@@ -86,7 +91,22 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
                 widths[study, place] = own.standard_error / exact.standard_error
                 covers[study, place] = own.low <= exact.estimate <= own.high
         bands += [point.low <= curves.get((point.group, point.time), 0) <= point.high for point in results.curves]
-    return Coverage(list(truth), pooled.rows, widths, covers, bands)
+        for group, time in exact_medians.items():
+            median = find_median([point for point in results.curves if point.group == group])
+            if median.time is not None:
+                medians.append(median.low <= time <= (median.high or np.inf))
+    return Coverage(list(truth), pooled.rows, widths, covers, bands, medians)
+
+
+def _exact_medians(table: Table, sites: list[Columns]) -> dict[str, float]:
+    if table.survival is None:
+        return {}
+    rows, survival, medians = _join(sites), table.survival, {}
+    for place, group in enumerate(LifeTable(table).groups):
+        own = rows.take(rows.values[survival.group] == place).values if survival.group else rows.values
+        curve = SurvfuncRight(own[survival.time], own[table.target] == table.classes.index(survival.event))
+        medians[group] = float(np.nan_to_num(curve.quantile(0.5), nan=np.inf))
+    return medians
 
 
 def fit_pooled(table: Table, sites: list[Columns]) -> Estimates:
@@ -143,6 +163,8 @@ def summarise(parts: Sequence[Coverage]) -> dict[str, Any]:
         found["worst term"] = "{:.2f} {}".format(*min(terms))
     if bands := [is_covered for each in parts for is_covered in each.bands]:
         found["bands"] = round(float(np.mean(bands)), 3)
+    if medians := [is_covered for each in parts for is_covered in each.medians]:
+        found["medians"] = round(float(np.mean(medians)), 3)
     return found
 
 
@@ -155,7 +177,8 @@ def summarise(parts: Sequence[Coverage]) -> dict[str, Any]:
 def main(names: tuple[str, ...], studies: int, epsilon: float, masked: bool, out: Path | None) -> None:
     """Print the figures of each model, and of all together.
 
-    MODEL is a name, "development", "held-out" (by default both), "skewed-development" or "skewed-held-out".
+    MODEL is a name, "development", "held-out" (by default both), "real-sites", "skewed-development" or
+    "skewed-held-out".
     """
     models = {name: model for group in _GROUPS.values() for name, model in group.items()}
     measured = {}

@@ -112,6 +112,19 @@ HELD_OUT = {
 }
 """The models that no part of the method was chosen on."""
 
+_REAL_SITES = {name: _PLAIN[name] for name in ("nwtco", "nmes", "rwm", "nass", "cps")} | {
+    "insurance": HELD_OUT["insurance"],
+    "berkeley": HELD_OUT["berkeley, site effects"],
+    "relapse": HELD_OUT["nwtco, site effects"],
+    "values": glm("carData::WVS", "country", "religion ~ degree age gender"),
+    "chile": glm("carData::Chile", "region", "statusquo ~ sex age education", **numbers(-2, 2.1)),
+    "arrests": replace(_PLAIN["arrests"], sites="year", request=RegressionRequest(inputs=["colour", "age", "checks"])),
+    "wives": glm("Ecdat::HI", "region", "whi ~ hhi hispanic experience kidslt6"),
+    "flchain": _survival("survival::flchain", "sample.yr", "futime death ~ age sex", group="sex"),
+}
+REAL_SITES = {f"{name}, by site": vary(model, site_effects=True) for name, model in _REAL_SITES.items()}
+"""Models with site effects, on sites that the table names: countries, regions, departments, trials or years."""
+
 
 def load_model(model: RealModel, folder: Path) -> tuple[Table, list[Columns]]:
     """Return the table that `fedbucket new` proposes, and each site's rows. The files are written to `folder`."""
@@ -125,7 +138,7 @@ def load_model(model: RealModel, folder: Path) -> tuple[Table, list[Columns]]:
     else:
         units = frame[model.person].factorize()[0] if model.person else np.arange(len(frame))
         places = np.random.default_rng(0).integers(model.sites, size=len(frame))[units]
-    request = model.request
+    request = replace(model.request, site_effects=bool(model.request.site_effects), chooses_references=False)
     names = [model.target, model.person, request.time, request.event, request.exposure, *request.inputs]
     frame = frame[[name.removeprefix("log(").removesuffix(")") for name in names if name]]
     files = {f"site-{index}": folder / f"site-{index}.csv" for index in range(len(set(places)))}

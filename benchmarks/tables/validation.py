@@ -32,8 +32,8 @@ from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.validation.kind import ValidationKind
 from fedbucket.learners.validation.learner import ValidationLearner
 from fedbucket.learners.validation.outcomes import Findings
-from fedbucket.learners.validation.pooling import pool
 from fedbucket.results.intervals import Estimate, around
+from fedbucket.results.pooling import pool
 from fedbucket.tables.columns import Columns, Split, join_columns
 
 ALL = "all"

@@ -26,6 +26,7 @@ from fedbucket.console.study_source import Source
 from fedbucket.exchange.errors import RequestError, SettingsError
 from fedbucket.exchange.settings import Category, Table, validate
 from fedbucket.exchange.settings.models import MODELS
+from fedbucket.exchange.settings.regression import AUTO
 from fedbucket.exchange.settings.validation import Score
 from fedbucket.learners.kinds import request_named
 from fedbucket.learners.proposals.defaults import MECHANISM, choose_unit, propose_privacy
@@ -72,7 +73,7 @@ class StudyForm:
         """Whether each site's own figures are asked for."""
         if self.kind == AS_DRAFTED:
             return self.source.schema.per_site
-        return MODELS[self.model].is_report and bool(self._read("per_site"))
+        return self.kind != "prediction" and bool(self._read("per_site"))
 
     @property
     def event_rate(self) -> float | None:
@@ -132,6 +133,8 @@ class StudyForm:
         section = draft["table"].get(schema.model, {})
         names = [name for name in section if not schema.is_regression or name in _WITHOUT_FIELD]
         kept = {f"table.{schema.model}.{name}": section[name] for name in names}
+        if schema.survival is not None and tuple(self._read_grid()) == schema.survival.grid:
+            kept["table.survival.fine_grid"] = schema.survival.fine_grid
         was_exact = draft.get("privacy", {}).get("mechanism") == "none"
         has_only_curves = self.kind == "survival" and not self._read_inputs()
         if was_exact == (self._read("privacy") == "none") and has_only_curves == schema.has_only_curves:
@@ -219,7 +222,8 @@ class StudyForm:
         if time is None:
             raise RequestError("time", "choose the column with the follow-up time")
         event, group = "=".join(self._read_event()), self._read_column("by")
-        return self._read_terms() | {"time": time, "event": event, "group": group, "grid": self._read_grid()}
+        times = {"time": time, "grid": self._read_grid(), "horizon": self._read_number("horizon")}
+        return self._read_terms() | times | {"event": event, "group": group}
 
     def _read_terms(self) -> dict[str, Any]:
         terms = self._read_inputs()
@@ -233,8 +237,16 @@ class StudyForm:
             "main_input": main,
             "interactions": interactions,
             "chooses_references": not self.source.schema.is_regression,
-            "site_effects": bool(self._read("site_effects")),
+            "site_effects": self._read_site_effects(),
+            "per_site": self.is_per_site,
         }
+
+    def _read_site_effects(self) -> bool | None:
+        """Return None for the default, which yields where it cannot be had, and True if a draft insists on them."""
+        if not self._read("site_effects"):
+            return False
+        drafted = self.source.schema.regression.site_effects if self.is_drafted_kind else ()
+        return True if drafted and drafted != AUTO else None
 
     def _name_term(self, place: str, terms: list[str]) -> str:
         """Return the input that a column gives: itself, or else its logarithm."""

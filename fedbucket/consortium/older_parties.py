@@ -10,6 +10,7 @@ from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.liveness import Liveness
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings, validate
+from fedbucket.exchange.settings.regression import WITHHOLDING_VERSION, choose_version
 from fedbucket.exchange.settings.releases import parse_version, required_version
 from fedbucket.exchange.versions import is_older
 from fedbucket.wording import series
@@ -29,9 +30,21 @@ class OptionalFeature(NamedTuple):
     remove: Callable[[dict[str, Any]], None] | None = None
 
 
+def _fail_on_aliased_terms(content: dict[str, Any]) -> None:
+    table = content.get("table") or {}
+    section = table.get("glm") or table.get("survival") or {}
+    if section.get("version") == WITHHOLDING_VERSION:
+        section["version"] = choose_version(section.get("family"), content["privacy"]["mechanism"] != "none")
+
+
 OPTIONAL: Sequence[OptionalFeature] = (
     OptionalFeature("pairwise interactions", ("table.pairs",)),
     OptionalFeature("the effect per site", ("table.site_effects",)),
+    OptionalFeature(
+        "the recovery from terms that are inseparable from site",
+        ("table.glm.version", "table.survival.version"),
+        _fail_on_aliased_terms,
+    ),
 )
 
 

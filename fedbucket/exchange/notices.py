@@ -32,6 +32,7 @@ WarningCode = Literal[
     "unverified-device",
     "unstated-privacy",
     "small-counts",
+    "event-times",
     # One member's decision.
     "new-members",
     "table-missing",
@@ -50,6 +51,7 @@ WarningCode = Literal[
     "no-usable-rows",
     "small-crossed-cell",
     "rare-outcome",
+    "biased-exclusion",
     # Whether a study can run, and what it can find.
     "superseded-method",
     "unused-settings",
@@ -63,6 +65,7 @@ WarningCode = Literal[
     "silent-party",
     # Whether an answer is true.
     "biased-method",
+    "site-confounding",
     "narrow-intervals",
     "training-overlap",
     "not-converged",
@@ -101,6 +104,7 @@ FOLDED_ON_SHEET: Mapping[str, str] = dict.fromkeys(
         "data-doubt",
         "small-crossed-cell",
         "rare-outcome",
+        "biased-exclusion",
         "task-remark",
     ],
     "the detail quotes the member's rows without noise, and the sheet goes to people who may not see these",
@@ -110,6 +114,7 @@ FOLDED_ON_SHEET: Mapping[str, str] = dict.fromkeys(
 FOLDED_IN_RESULTS: Mapping[str, str] = {
     "no-privacy": "every result states that as its privacy, and an output states privacy once",
     "custom-code": "it asks a member to review code before approving, and says nothing about the result",
+    "site-effects": "it tells a member what the default model discloses, and the methods name the intercepts",
 }
 """Why results leave out a notice that every member's review has, by its code."""
 

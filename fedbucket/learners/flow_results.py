@@ -60,6 +60,7 @@ def describe_flow(
         "warning": warning,
         "columns": columns,
         "site_warnings": [loss for loss in losses if loss],
+        "empty_sites": [site for site, own in (sites or {}).items() if not own["used"].error and not own["used"].value],
     }
     is_noised = settings.guarantee is not None and counts is not None and not is_local
     notes = [

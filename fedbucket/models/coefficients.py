@@ -44,6 +44,17 @@ class CurvePoint(Document):
     at_risk: float
 
 
+class SiteEstimate(Document):
+    """A term of the main input in the fit of one site's own rows, per unit and on the scale of the link."""
+
+    site: str
+    term: str
+    rows: int | None
+    estimate: float | None = None
+    standard_error: float | None = None
+    problem: str | None = None
+
+
 class Estimates(Document):
     """The results of a regression.
 
@@ -54,6 +65,7 @@ class Estimates(Document):
         log_likelihood, deviance, aic, dispersion: of an exact fit, as in `Goodness`.
         spreads: how far each numeric input typically lies from its centre.
         curve_rows: the rows of each curve's group.
+        by_site: with `table.per_site`, each site's own estimates.
     """
 
     model: str
@@ -72,6 +84,7 @@ class Estimates(Document):
     dispersion: float | None = None
     spreads: dict[str, float] = {}  # noqa: RUF012 - pydantic copies it
     curve_rows: dict[str, float] = {}  # noqa: RUF012
+    by_site: tuple[SiteEstimate, ...] = ()
 
     def split_notes(self) -> tuple[tuple[str, ...], list[Notice]]:
         """Return the plain notes, and the warnings among them. A summary before 0.4.0 has these nowhere else."""

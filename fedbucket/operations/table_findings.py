@@ -11,6 +11,7 @@ from fedbucket.exchange.statement import NOT_NOISED
 from fedbucket.learners.sums.min_rows import Cell
 from fedbucket.learners.sums.table_sums import NO_USABLE_ROWS
 from fedbucket.tables.checking import Checked
+from fedbucket.tables.exclusions import warn_of_many
 from fedbucket.tables.file_section import format_declaration
 from fedbucket.tables.fitness import Fitness
 from fedbucket.wording import sentence, some
@@ -106,11 +107,13 @@ class TableFindings:
             Notice("data-doubt", "Some of the data are not as agreed.", sentence(text))
             for text in self.fitness.warnings or ()
         ]
+        incomplete = 0 if self.usable_rows is None else max(self.checked.trained - self.usable_rows, 0)
         is_empty = self.usable_rows == 0 or (self.fits and not self.checked.trained)
         return [
             *doubts,
             *map(_warn_of_duration, self.checked.raw_durations),
             *self.input_notices,
+            *warn_of_many(self.table, [self.checked], incomplete),
             *([NO_USABLE_ROWS] if is_empty else []),
             *_warn_of_growth(self),
             *_warn_of_crossed_cells(self),

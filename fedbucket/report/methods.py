@@ -6,8 +6,10 @@ from typing import Any
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.report.ending import ending
 from fedbucket.report.facts import Run
-from fedbucket.results.flow import can_occur, read_counts
+from fedbucket.results.flow import can_occur, measure_loss, read_counts
 from fedbucket.results.names import Names
+from fedbucket.results.rounding import format_percent
+from fedbucket.tables.exclusions import MANY
 from fedbucket.wording import count, sentence, series, short
 
 _EXCLUSIONS = {
@@ -22,7 +24,8 @@ _MOST_SITES = 12  # that are named
 
 def describe_population(run: Run, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:
     """Yield whose rows were included, which were excluded, and how values were clipped."""
-    sites = count(len(run.clients), "site") + (f" ({series(run.clients)})" if len(run.clients) <= _MOST_SITES else "")
+    clients = _list_contributors(run, summary)
+    sites = count(len(clients), "site") + (f" ({series(clients)})" if len(clients) <= _MOST_SITES else "")
     if settings is None or settings.table is None:
         yield f"We used the data of {sites}."
         if run.data_split:
@@ -39,6 +42,24 @@ def describe_population(run: Run, settings: FederationSettings | None, summary: 
         excluded = [phrase for fate, phrase in _EXCLUSIONS.items() if fate in possible]
     if excluded:
         yield f"We excluded rows {', and rows '.join(excluded)}."
+    share = measure_loss(settings, counts or {})
+    if share is not None:
+        amount = f"{'about ' if share.error else ''}{format_percent(share.value)}"
+        yield f"That left out {amount} of the included {names.nouns}."
+        if share.ends[0] > MANY and len(clients) > 1 and not table.per_site:
+            yield "The released counts do not show how much each site contributed."
+    empty = (summary.get("row_flow") or {}).get("empty_sites")
+    if empty:
+        yield f"There were no usable {names.nouns} at {series(empty)}."
+
+
+def _list_contributors(run: Run, summary: Mapping[str, Any]) -> list[str]:
+    """Return the sites, without those that the released figures show to have missed the fit or to have no rows."""
+    flow = summary.get("row_flow") or {}
+    fits = (flow.get("rounds") or {}).get("fitting")
+    idle = {site for site, missed in (flow.get("missing_sites") or {}).items() if missed.get("fitting", 0) == fits}
+    idle.update(flow.get("empty_sites") or ())
+    return [site for site in run.clients if site not in idle] or list(run.clients)
 
 
 def describe_clipping(settings: FederationSettings | None, columns: list[str]) -> Iterator[str]:

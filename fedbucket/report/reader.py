@@ -16,7 +16,7 @@ from fedbucket.report.lines import privacy_of
 from fedbucket.report.round_findings import is_incomplete, rounds_reading
 from fedbucket.report.study_notices import add_study_notices
 from fedbucket.results.exhibits import Exhibit, LinePlot, Table
-from fedbucket.results.flow import Flow, build_flow, read_counts
+from fedbucket.results.flow import Flow, build_flow, read_counts, warn_of_loss
 from fedbucket.results.lenient import names
 from fedbucket.results.names import Names
 from fedbucket.results.privacy import Privacy, read_privacy
@@ -95,7 +95,9 @@ def _read_own_findings(settings: FederationSettings, fields: Mapping[str, Any], 
     absences = [exhibit for table in stored if table.name == "missing-sites" for exhibit in table.present()]
     result = replace(
         result,
-        notices=without_repeats([*read_notices(fields), *_list_flow_notices(row_flow), *result.notices]),
+        notices=without_repeats(
+            [*read_notices(fields), *_list_flow_notices(row_flow), *warn_of_loss(settings, fields), *result.notices]
+        ),
         details=(*result.details, *absences),
         data=(*result.data, *(table.data for table in stored)),
         flow=flow,

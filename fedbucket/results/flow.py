@@ -1,16 +1,18 @@
 """The flow of rows as a diagram: how many the sites have, how many are left out and why, and how many are used."""
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.results.exhibits import Row, Table
 from fedbucket.results.intervals import Estimate, Z, around, between
 from fedbucket.results.names import Names
-from fedbucket.results.rounding import format_count
+from fedbucket.results.rounding import format_count, format_percent
 from fedbucket.results.stored_tables import parse_field
+from fedbucket.tables.exclusions import MANY
 from fedbucket.wording import SPACE, some
 
 FLOW_TABLES = ("row-flow", "missing-sites")
@@ -23,6 +25,7 @@ AFTER_INCLUSION = {
     "unpredicted": "No event at the site, or no follow-up up to the horizon",
     "undeclared": "Beyond the declared number",
 }
+_CLEAR = 4.0  # standard deviations of noise
 _MOST_COLUMNS = 5  # in a reason
 _MARGINS = (
     f"± is the 95{SPACE}% margin of the privacy noise. Every study draws new noise, so counts differ between studies."
@@ -119,6 +122,36 @@ def add_counts(counts: Iterable[Estimate]) -> Estimate:
     low, high = around(sum(unraised), math.hypot(*(each.error for each in counts))).within(0).ends
     value = sum(each.value for each in counts)
     return between(value, min(low, value), max(high, value))
+
+
+def measure_loss(settings: FederationSettings, counts: Mapping[str, Estimate]) -> Estimate | None:
+    """Return the share of the included rows that was left out; None unless it clearly exceeds the noise."""
+    lost = [
+        count
+        for fate, count in counts.items()
+        if fate in AFTER_INCLUSION and can_occur(settings, fate, count) and count.value > _CLEAR * count.error
+    ]
+    if not lost:
+        return None
+    total = add_counts(lost)
+    included = total.value + sum(counts[fate].value for fate in ("used", "held_out") if fate in counts)
+    return around(total.value / included, total.error / included)
+
+
+def warn_of_loss(settings: FederationSettings, summary: Mapping[str, Any]) -> Iterator[Notice]:
+    """Yield a notice if the released counts show that many of the included rows were left out."""
+    counts = read_counts(summary) or {}
+    share = measure_loss(settings, counts)
+    if share is None or share.ends[0] <= MANY:
+        return
+    fate = max(counts.keys() & AFTER_INCLUSION.keys(), key=lambda each: (counts[each].value, each))
+    columns = summary["row_flow"].get("columns") or list_columns(settings)
+    amount = f"{'About ' if share.error else ''}{format_percent(share.value)}"
+    yield Notice(
+        "rows-left-out",
+        f"{amount} of the included {Names(settings).nouns} were left out, which can bias the result.",
+        f"The main reason: {name_reason(AFTER_INCLUSION[fate].lower(), columns.get(fate, ()))}.",
+    )
 
 
 def build_flow(

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.exchange.errors import RequestError, TaskError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Table, validate
 from fedbucket.exchange.settings.models import SUM_MODELS
 from fedbucket.tables.column_kinds import (
@@ -50,6 +51,7 @@ class Proposal:
         rare_levels: for each input, the number of levels left out because fewer than `FEWEST_PERSONS` have them.
         persons: the counts of persons, if a column identifies them.
         without_rows: the clients that have no usable row.
+        notices: what else the files show about the study.
     """
 
     table: Table
@@ -60,6 +62,7 @@ class Proposal:
     rare_levels: Mapping[str, int] = field(default_factory=dict)
     persons: Persons | None = None
     without_rows: Sequence[str] = ()
+    notices: Sequence[Notice] = ()
 
 
 def propose(

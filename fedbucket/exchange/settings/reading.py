@@ -24,6 +24,7 @@ from fedbucket.exchange.settings.optional_masks import (
     without_masks,
 )
 from fedbucket.exchange.settings.parent import ParentSettings
+from fedbucket.exchange.settings.regression import resolve_site_effects
 
 _Settings = TypeVar("_Settings", bound=Document)
 
@@ -113,7 +114,7 @@ def validate(kind: type[_Settings], content: Mapping[str, Any], source: str, tex
         text: the TOML that the content was read from, if any, for line numbers in messages.
     """
     if kind is FederationSettings:
-        content = with_unused_training(without_markers(content, source))
+        content = resolve_site_effects(with_unused_training(without_markers(content, source)))
     try:
         # Go through JSON, so that TOML and JSON settings get the same strict type checks.
         as_json = json.dumps(content, default=_plain)

@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING
 
 from fedbucket.exchange.settings.columns import Category, Numeric
 from fedbucket.exchange.settings.model_entry import RANGE_ROUNDS, ModelEntry
-from fedbucket.exchange.settings.regression import FEWEST_PRIVATE_ROUNDS, Glm, Regression, source_column
+from fedbucket.exchange.settings.regression import (
+    AUTO,
+    FEWEST_PRIVATE_ROUNDS,
+    WITHHOLDING_VERSION,
+    Glm,
+    Regression,
+    source_column,
+)
 
 if TYPE_CHECKING:
     from fedbucket.exchange.settings.federation import FederationSettings
@@ -31,7 +38,7 @@ class RegressionEntry(ModelEntry):
         sites, setting = table.regression.site_effects, f"table.{table.model}.site_effects"
         if sites and table.survival and settings.guarantee is None:
             yield f"{setting}: without privacy, Cox's model is stratified by site already: remove it"
-        elif sites and sorted(sites) != settings.roster:
+        elif sites == AUTO or (sites and sorted(sites) != settings.roster):
             yield f"{setting}: expected the id of every client ({', '.join(settings.roster)}), the reference first"
         if settings.guarantee is not None:
             yield from _find_privacy_conflicts(settings, table)
@@ -74,6 +81,8 @@ class SurvivalEntry(RegressionEntry):
             yield f"table.survival.event: expected one of two levels of {table.target!r}, got {survival.event!r}"
         if list(survival.grid) != sorted(set(survival.grid)):
             yield "table.survival.grid: expected increasing times"
+        if survival.horizon not in (None, *survival.grid):
+            yield f"table.survival.horizon: expected one of the times of the grid, got {survival.horizon:g}"
         group = survival.group
         if group is not None and (group == table.target or not isinstance(table.columns.get(group), Category)):
             yield f"table.survival.group: expected a category other than the target, got {group!r}"
@@ -88,6 +97,8 @@ def _find_term_conflicts(table: Table, section: Regression, model: str) -> Itera
         yield f'table.version: "{model}" needs version 2'
     yield from (f"table.{model}.{mistake}" for mistake in section.contradictions())
     inputs = _list_inputs(table, section)
+    if table.per_site and table.is_regression:
+        yield from _find_per_site_conflicts(section, inputs, model)
     for name in sorted(inputs):
         source = source_column(name, table.columns)
         if source not in table.features or source == table.exposure == name:
@@ -103,6 +114,15 @@ def _find_term_conflicts(table: Table, section: Regression, model: str) -> Itera
         yield f"table.{model}.interactions: expected every pair once"
 
 
+def _find_per_site_conflicts(section: Regression, inputs: set[str], model: str) -> Iterator[str]:
+    if section.version < WITHHOLDING_VERSION:
+        yield f"table.{model}.version: per-site estimates need version = {WITHHOLDING_VERSION}"
+    if section.main_input is None and len(inputs) != 1:
+        yield f"table.{model}.main_input: is missing: per-site estimates are those of the main input"
+    if any(section.main_input in pair for pair in section.interactions):
+        yield f"table.{model}.interactions: per-site estimates need a main input without an interaction"
+
+
 def _find_family_conflicts(table: Table, glm: Glm) -> Iterator[str]:
     if len(table.classes) != (2 if glm.family == "binomial" else 0):
         expected = "a target with two levels" if glm.family == "binomial" else "a numeric target"
@@ -114,6 +134,8 @@ def _find_family_conflicts(table: Table, glm: Glm) -> Iterator[str]:
 
 
 def _find_privacy_conflicts(settings: FederationSettings, table: Table) -> Iterator[str]:
+    if table.per_site:
+        yield 'table.per_site: the estimates of a regression are per site only with privacy.mechanism = "none"'
     if settings.rounds < FEWEST_PRIVATE_ROUNDS and not table.has_only_curves:
         yield f"rounds: a private regression needs at least {FEWEST_PRIVATE_ROUNDS}, got {settings.rounds}"
     if table.person is not None and not settings.protects_persons:

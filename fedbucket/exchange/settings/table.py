@@ -68,7 +68,7 @@ class Table(ModelSections):
     learned: tuple[str, ...] = ()
     """Columns whose range or levels were taken from a client's data, and are not agreed yet."""
     per_site: bool = Field(False, exclude_if=lambda per_site: not per_site)
-    """Whether a study of statistics, counts or a validation also publishes each site's own figures."""
+    """Whether statistics, counts, a validation or an exact regression also publish each site's own figures."""
     include: Criteria = Field({}, exclude_if=lambda criteria: not criteria)
     """The inclusion criteria, by column. A row that fails one, or lacks its value, is left out."""
     baseline: Baseline | None = Field(None, exclude_if=absent_unless_used)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fedbucket.exchange.settings.cohort import MAX_GROUPS
 from fedbucket.exchange.settings.columns import Category, Numeric
 from fedbucket.exchange.settings.fields import SMALLEST
-from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD, REPORTS, allows_section
+from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD, REGRESSIONS, REPORTS, allows_section
 from fedbucket.exchange.settings.pairs import find_pair_conflicts
 
 if TYPE_CHECKING:
@@ -96,8 +96,8 @@ def _baseline_conflicts(table: Table) -> Iterator[str]:
 
 
 def _method_conflicts(table: Table) -> Iterator[str]:
-    if table.per_site and not table.entry.is_report:
-        yield f"table.per_site: needs one of {', '.join(REPORTS)} as table.model"
+    if table.per_site and not (table.entry.is_report or table.is_regression):
+        yield f"table.per_site: needs one of {', '.join((*REPORTS, *REGRESSIONS))} as table.model"
     if table.method < table.entry.oldest_method:
         yield f'table.method: "{table.model}" needs method = {NEWEST_METHOD}'
     elif table.method == 1 and table.per_site:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Self
 
 from fedbucket.exchange.errors import RequestError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.proposals.options import FindModel, Option
@@ -145,6 +146,17 @@ class ModelRequest:
             examples: what each client declares.
             changed: the paths of the settings that the user has set.
         """
+
+    @classmethod
+    def drop_unaffordable(
+        cls, settings: FederationSettings, drafted: Mapping[str, Any], event_rate: float | None
+    ) -> tuple[Table, Notice] | None:
+        """Return the table without a default that this roster and budget cannot afford, and why; None if they can.
+
+        Args:
+            drafted: the unvalidated `[table]`, which shows what was only proposed.
+        """
+        return None
 
     @classmethod
     def needs_all_clients(cls, content: Mapping[str, Any]) -> bool:

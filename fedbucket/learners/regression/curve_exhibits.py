@@ -1,21 +1,32 @@
 """Survival curves as a figure with numbers at risk, as a table, and in one sentence."""
 
 import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import takewhile
+from typing import NamedTuple
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings.regression import Survival
+from fedbucket.learners.regression.time_grid import find_time_unit
 from fedbucket.models.coefficients import CurvePoint, Estimates
 from fedbucket.results.exhibits import CI, Axis, Figure, LinePlot, Point, Row, Series, Table
 from fedbucket.results.intervals import Estimate, around, between
 from fedbucket.results.names import Names, name_level
-from fedbucket.results.rounding import NOT_GIVEN, format_count, format_share
+from fedbucket.results.rounding import NOT_GIVEN, decimals_for, format_count, format_share
+from fedbucket.results.stored_tables import DataTable
 from fedbucket.results.study import Answer
 from fedbucket.wording import SPACE, brief, sentence, short
 
-_TIME_UNITS = ("seconds", "minutes", "hours", "days", "weeks", "months", "years")
+_MOST_ROWS = 12  # times in the table
+_STRIDES = (1, 2, 4, 6)  # these keep months and quarters on whole years
 _MOST_AT_RISK = 8  # numbers below a curve
 _MATURE = 0.1  # the share of a group that must still be at risk at the time that the answer names
+_MEDIAN_NOTE = (
+    "The median is interpolated within its interval. Its confidence interval spans the intervals in which the band "
+    "crosses one half. NR, not reached."
+)
 
 
 @dataclass(frozen=True)
@@ -36,9 +47,8 @@ class Curves:
 
     @property
     def unit(self) -> str | None:
-        """The agreed unit of time, or else the name of the time column if that is one."""
-        name = self.survival.time.lower()
-        return self.names.unit(self.survival.time) or (name if name in _TIME_UNITS else None)
+        """The agreed unit of time, or else the one that the time column's name has."""
+        return self.names.unit(self.survival.time) or find_time_unit(self.survival.time)
 
     @property
     def time_label(self) -> str:
@@ -52,7 +62,7 @@ class Curves:
         return f"{self.names.label(self.survival.group)}: {name_level(group)}"
 
     def answer(self) -> Answer:
-        """Return survival at the last time that every group still describes with a tenth of its rows."""
+        """Return survival at the horizon, or else at the last time at which each group still has a tenth at risk."""
         time = self._choose_time()
         shares = {
             group: _share(point) for group, points in self.groups.items() for point in points if point.time == time
@@ -64,18 +74,22 @@ class Curves:
         )
         if self.survival.group is None:
             value, interval = format_share(shares[""], CI).split(" ", 1)
-            return Answer(f"{when}, ", f"event-free survival was {value}", f" {interval}.")
+            return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval}.")
         order = sorted(shares, key=lambda group: shares[group].value)
         lowest, highest = (self.names.condition(self.survival.group, group) for group in (order[0], order[-1]))
         value, interval = format_share(shares[order[0]], CI).split(" ", 1)
         if len(order) == 1:
-            return Answer(f"{when}, ", f"event-free survival was {value}", f" {interval} with {lowest}.")
+            return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval} with {lowest}.")
         other = f"{format_share(shares[order[-1]])} with {highest}"
         if len(order) == 2:
             return Answer(
-                f"{when}, ", f"event-free survival was {value}", f" {interval} with {lowest}, against {other}."
+                f"{when}, ",
+                f"unadjusted event-free survival was {value}",
+                f" {interval} with {lowest}, against {other}.",
             )
-        return Answer(f"{when}, ", f"event-free survival ranged from {value}", f" {interval} with {lowest} to {other}.")
+        return Answer(
+            f"{when}, ", f"unadjusted event-free survival ranged from {value}", f" {interval} with {lowest} to {other}."
+        )
 
     def figure(self, caption: str) -> Figure:
         """Return the curves with their bands, above the numbers at risk."""
@@ -102,7 +116,7 @@ class Curves:
         for group in self.groups:
             head += [f"{self.name_group(group)}\n% event-free ({CI})", "At risk\nin the interval"]
         rows = []
-        for time in sorted({point.time for point in self.estimates.curves}):
+        for time in self._list_times():
             cells = []
             for points in self.groups.values():
                 point = next((each for each in points if each.time == time), None)
@@ -111,16 +125,44 @@ class Curves:
             rows.append(Row(short(time), tuple(cells)))
         if any(NOT_GIVEN in row.cells for row in rows):
             notes = (f"{NOT_GIVEN}: too few {self.names.nouns} remain at risk.", *notes)
-        return Table("survival", "Event-free survival over time", tuple(head), tuple(rows), notes)
+        medians = [cell for points in self.groups.values() for cell in (_format_median(find_median(points)), "")]
+        rows.append(Row("Median time", tuple(medians), is_strong=True))
+        notes = (_MEDIAN_NOTE, *notes)
+        return Table("survival", "Unadjusted event-free survival over time", tuple(head), tuple(rows), notes)
+
+    @property
+    def median_data(self) -> DataTable:
+        """Each group's median time, with every digit."""
+        columns = ["group", "median", "low", "high"]
+        return DataTable("median-survival", columns, [[group, *find_median(own)] for group, own in self.groups.items()])
+
+    def list_notices(self) -> Iterator[Notice]:
+        """Yield that the answer is not for the named horizon."""
+        horizon = self.survival.horizon
+        if horizon is not None and horizon != self._choose_time():
+            reason = f"Too few {self.names.nouns} remain at risk, so survival is stated for an earlier time."
+            yield Notice("withheld", f"Not every curve reaches the horizon of {short(horizon)}.", reason)
+
+    @property
+    def _round_times(self) -> tuple[float, ...]:
+        grid = self.survival.grid
+        stride = next(each for each in _STRIDES if len(grid) <= each * _MOST_ROWS)
+        return grid[stride - 1 :: stride]
+
+    def _list_times(self) -> list[float]:
+        shown = {*self._round_times, self._choose_time(), self.survival.horizon}
+        return sorted({point.time for point in self.estimates.curves if point.time in shown})
 
     def _choose_time(self) -> float:
         common = [point.time for point in min(self.groups.values(), key=len)]
+        if self.survival.horizon is not None and self.survival.horizon in common:
+            return self.survival.horizon
         mature = [
             time
             for index, time in enumerate(common)
             if all(points[index].at_risk >= _MATURE * points[0].at_risk for points in self.groups.values())
         ]
-        return mature[-1]  # the first time always qualifies
+        return max(set(mature) & set(self._round_times), default=mature[-1])  # the first time always qualifies
 
     def _name_with_size(self, group: str) -> str:
         if group not in self.estimates.curve_rows:
@@ -146,3 +188,31 @@ class Curves:
 
 def _share(point: CurvePoint) -> Estimate:
     return between(point.survival, point.low, point.high)
+
+
+class Median(NamedTuple):
+    """The time by which half have had the event, and its interval; None where the curve ends before."""
+
+    time: float | None
+    low: float
+    high: float | None
+
+
+def find_median(points: Sequence[CurvePoint]) -> Median:
+    """Return a curve's median. The interval is Brookmeyer and Crowley's (1982), widened to the times of the grid."""
+    low = max((point.time for point in takewhile(lambda point: point.low > 0.5, points)), default=0.0)
+    high = next((point.time for point in points if point.high < 0.5), None)
+    start, before = 0.0, 1.0
+    for point in points:
+        if point.survival <= 0.5:
+            share = (before - 0.5) / (before - point.survival)
+            return Median(start + share * (point.time - start), low, high)
+        start, before = point.time, point.survival
+    return Median(None, low, high)
+
+
+def _format_median(median: Median) -> str:
+    if median.time is None:
+        return "NR"
+    time = short(round(median.time, max(decimals_for(median.time, 3), 0)))
+    return f"{time} ({short(median.low)} to {'NR' if median.high is None else short(median.high)})"

@@ -72,7 +72,13 @@ class Design:
     @property
     def sites(self) -> tuple[str, ...]:
         """The clients that have an intercept of their own. The first is the reference."""
-        return self.table.regression.site_effects
+        sites = self.table.regression.site_effects
+        return () if isinstance(sites, str) else sites  # a draft has no roster yet
+
+    @property
+    def main_input(self) -> str | None:
+        """The input that was named beforehand, or the only one."""
+        return self.table.regression.main_input or (next(iter(self.inputs)) if len(self.inputs) == 1 else None)
 
     @cached_property
     def terms(self) -> list[Term]:

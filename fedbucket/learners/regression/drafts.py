@@ -4,7 +4,13 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from fedbucket.exchange.settings.models import REGRESSIONS
-from fedbucket.exchange.settings.regression import PRIVATE_ROUNDS, choose_version, order_sites
+from fedbucket.exchange.settings.regression import (
+    AUTO,
+    PRIVATE_ROUNDS,
+    WITHHOLDING_VERSION,
+    choose_version,
+    order_sites,
+)
 
 
 def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
@@ -24,6 +30,9 @@ def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed
         if not is_exact(content) and "rounds" not in changed and isinstance(rounds := content.get("rounds"), int):
             content["rounds"] = max(rounds, PRIVATE_ROUNDS)
     sites = section.get("site_effects")
+    is_set = f"table.{content['table']['model']}.version" in changed
+    if sites == AUTO and is_exact(content) and section["version"] == 2 and not is_set:
+        section["version"] = WITHHOLDING_VERSION  # the pilot rows need not be those of the members
     if sites is True or (isinstance(sites, list) and sites and sorted(map(str, sites)) != sorted(examples)):
         counts = {client: count if isinstance(count, int) else 0 for client, count in examples.items()}
         section["site_effects"] = list(order_sites(counts))

@@ -8,6 +8,7 @@ import numpy as np
 from fedbucket.learners.regression.life_table import Z95, LifeTable
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.notes import list_notes
+from fedbucket.learners.regression.site_estimates import estimate_by_site
 from fedbucket.learners.regression.status import USABLE, Status, Withheld
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.models.coefficients import Coefficient, CurvePoint, Estimates, Ratio, list_some
@@ -27,6 +28,7 @@ _WITHHELD_TERM = {
     Withheld.TOO_WIDE: "the noise is too large for its rows and events, or for those of its reference level",
     Withheld.OUTLIERS: "an input has values very far from the rest: take its logarithm, or agree on a range or a scale",
     Withheld.LONG_TAIL: "the outcome may have a long tail that noise hides: merge rare levels, or narrow its bounds",
+    Withheld.INSEPARABLE: "it cannot be separated from site or from other inputs, as when it is constant within sites",
     Withheld.DEPENDS_ON_WITHHELD: "it depends on a term whose interval is withheld",
 }
 
@@ -39,7 +41,7 @@ def estimate(model: RegressionModel) -> Estimates:
         rows = round(flow["used"].value)
     curves = LifeTable(table).curves(model.state) if table.survival else {}
     coefficients = () if problem else tuple(_list_coefficients(model))
-    is_all_withheld = bool(coefficients) and all(each.withheld for each in coefficients)
+    is_all_withheld = model.is_noised and bool(coefficients) and all(each.withheld for each in coefficients)
     return Estimates(
         model=_describe_model(model),
         ratio=_RATIOS.get(table.family),
@@ -55,6 +57,7 @@ def estimate(model: RegressionModel) -> Estimates:
         notes=tuple(list_notes(model)),
         spreads=dict(zip(model.design.numbers, model.state["design.scales"].tolist(), strict=True)),
         curve_rows=LifeTable(table).count_groups(model.state) if table.survival else {},
+        by_site=tuple(estimate_by_site(model)),
         **(goodness._asdict() if (goodness := model.goodness) else {}),
     )
 
@@ -90,7 +93,8 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
         if code == Withheld.NOT_ESTIMABLE or (not term and model.table.survival):  # the baseline hazard replaces it
             continue
         withheld = _WITHHELD.get(model.status) or _WITHHELD_TERM.get(code)
-        has_interval, has_ratio = withheld is None, bool(term) and model.table.family != "gaussian"
+        has_interval = withheld is None
+        has_ratio = bool(term) and model.table.family != "gaussian" and code != Withheld.INSEPARABLE
         low, high = (value - Z95 * error, value + Z95 * error) if has_interval else (None, None)
         ratio, ratio_low, ratio_high = (_exp(each) if has_ratio else None for each in (value, low, high))
         yield Coefficient(

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.exchange.settings.regression import WITHHOLDING_VERSION
 from fedbucket.exchange.settings.regression_entries import MOMENT_ROUNDS
 from fedbucket.exchange.sums import FIT, SumRound
 from fedbucket.learners.regression import families
@@ -62,6 +63,7 @@ class ExactLearner(SumLearner):
             self._standardised.append(study.table.target)
         self._has_meat = bool(study.table.person or study.table.regression.robust)
         self._goodness = _GOODNESS if study.table.regression.version > 1 else 0
+        self._withholds = study.table.regression.version >= WITHHOLDING_VERSION
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
@@ -202,11 +204,15 @@ class ExactLearner(SumLearner):
         ridge = np.where(self._design.is_intercept, 0.0, self._table.regression.ridge)
         coefficients = state["model.coefficients"]
         changed = {"model.counts": np.array(counts), "model.flagged": np.zeros(self._terms)}
-        if counts.rows <= self._terms or (self._table.family != "gaussian" and counts.responses <= 0):
-            return changed | _status(Status.TOO_FEW_ROWS)
         information = information + np.diag(ridge)
-        inverse, aliased = self._invert(information)
-        if self._design.sites and not (aliased & ~self._design.is_intercept).any():  # some sites added nothing
+        inverse, aliased, rank = self._invert(information)
+        parameters = rank if self._withholds else self._terms
+        if counts.rows <= parameters or (self._table.family != "gaussian" and counts.responses <= 0):
+            return changed | _status(Status.TOO_FEW_ROWS)
+        if self._withholds:
+            changed["model.withheld"] = self._withhold(state, aliased, counts)
+            aliased &= changed["model.withheld"] == Withheld.GIVEN
+        elif self._design.sites and not (aliased & ~self._design.is_intercept).any():  # some sites added nothing
             changed["model.withheld"] = np.where(aliased, float(Withheld.NOT_ESTIMABLE), float(Withheld.GIVEN))
             aliased = np.zeros_like(aliased)
         if self._goodness:
@@ -230,13 +236,20 @@ class ExactLearner(SumLearner):
         is_start = is_first and not self._table.survival  # its likelihood is not that of any coefficients
         return changed | {
             "model.coefficients": coefficients + step,
-            "model.covariance": self._covariance(inverse, meat, counts, value),
+            "model.covariance": self._covariance(inverse, meat, counts, value, parameters),
             "fit.accepted": coefficients,
             "fit.last": np.array(_LastStep(objective, -1.0 if is_start else counts.rows, size)),
         }
 
-    def _invert(self, information: Floats) -> tuple[Floats, NDArray[np.bool_]]:
-        """Return the inverse over the free terms, and which terms are linear combinations of others."""
+    def _withhold(self, state: State, aliased: NDArray[np.bool_], counts: _Counts) -> Floats:
+        """Return a `Withheld` for each term. One that loses its information later, on the same rows, is separated."""
+        if state["model.fitted_rounds"][0] and _Counts(*state["model.counts"]).rows == counts.rows:
+            return state["model.withheld"]
+        reason = Withheld.INSEPARABLE if (aliased & ~self._design.is_intercept).any() else Withheld.NOT_ESTIMABLE
+        return np.where(aliased, float(reason), float(Withheld.GIVEN))
+
+    def _invert(self, information: Floats) -> tuple[Floats, NDArray[np.bool_], int]:
+        """Return the inverse over the free terms, which are linear combinations of others, and the rank."""
         free = information[self._free, self._free]
         diagonal = np.diag(free)
         scales = np.where(diagonal > _SINGULAR * max(diagonal.max(), 1.0), np.abs(diagonal) ** -0.5, 0.0)
@@ -246,17 +259,19 @@ class ExactLearner(SumLearner):
         kept = scales[:, None] * vectors[:, regular]
         inverse[self._free, self._free] = kept / values[regular] @ kept.T
         aliased[self._free] = np.square(vectors[:, ~regular]).sum(axis=1) > 1e-6
-        return inverse, aliased
+        return inverse, aliased, int(regular.sum())
 
-    def _covariance(self, inverse: Floats, meat: list[Floats], counts: _Counts, value: float) -> Floats:
+    def _covariance(
+        self, inverse: Floats, meat: list[Floats], counts: _Counts, value: float, parameters: int
+    ) -> Floats:
         """Return the covariance; a sandwich has the small-sample factors of Stata and statsmodels for persons."""
         rows, persons = counts.rows, counts.persons
         if meat:
             factor = 1.0
             if self._table.person and not self._table.survival:
-                factor = persons / max(persons - 1, 1) * (rows - 1) / (rows - self._terms)
+                factor = persons / max(persons - 1, 1) * (rows - 1) / (rows - parameters)
             return np.asarray(factor * inverse @ meat[0] @ inverse)
-        dispersion = -2 * value / (rows - self._terms) if self._table.family == "gaussian" else 1.0
+        dispersion = -2 * value / (rows - parameters) if self._table.family == "gaussian" else 1.0
         return inverse * dispersion
 
 

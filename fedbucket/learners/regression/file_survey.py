@@ -8,6 +8,7 @@ import numpy as np
 from fedbucket.exchange.errors import RequestError, TaskError
 from fedbucket.exchange.settings import Category, Numeric, Table
 from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.time_grid import FOLLOWED
 from fedbucket.learners.sums.distribution import round_between
 from fedbucket.tables.cells import is_absent, number, word
 from fedbucket.tables.columns import Columns
@@ -15,7 +16,7 @@ from fedbucket.tables.sites import Sites
 
 _MOST_CODES = 12  # distinct numbers that may be the codes of a category
 _LEAST_FILLED = 0.25  # of the bounds of a target
-_INTERVALS, _FOLLOWED = 5, 0.95  # the grid has about so many intervals, up to this quantile of the times
+_INTERVALS = 5  # of a private study's grid, each of which costs a parameter and its noise
 
 
 def is_flag(sites: Sites, name: str) -> bool:
@@ -48,7 +49,7 @@ def propose_grid(sites: Sites, time: str) -> list[float]:
     """Return round, equally spaced times that cover most of the follow-up."""
     cells = sum(_count_cells(sites, time), Counter[str]())
     times = np.repeat([number(text) for text in cells], list(cells.values()))
-    end = float(np.quantile(times, _FOLLOWED)) if len(times) else 0.0
+    end = float(np.quantile(times, FOLLOWED)) if len(times) else 0.0
     if not end > 0:
         raise RequestError("time", f"expected times above 0 in {time!r}, got none")
     step = round_between(0.7 * end / _INTERVALS, 1.4 * end / _INTERVALS)

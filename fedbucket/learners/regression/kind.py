@@ -12,14 +12,18 @@ from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.forecast import forecast_regression
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.regression.notes import METHOD_NAMES, SITE_DISCLOSURE
+from fedbucket.learners.regression.notes import METHOD_NAMES, SITE_DISCLOSURE, describe_own_fits
 from fedbucket.learners.regression.presentation import present_regression
 from fedbucket.learners.regression.table_model import load_regression
+from fedbucket.learners.regression.time_grid import warn_of_event_times
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import Study, SumLearner
 from fedbucket.learners.sums.min_rows import SplitBy
+from fedbucket.learners.sums.per_site import read_sites
+from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.models.table_model import TableModel
+from fedbucket.results.intervals import Estimate
 from fedbucket.results.study import StudyResult
 from fedbucket.tables.columns import Columns
 
@@ -50,10 +54,12 @@ class RegressionKind(SumKind):
     def describe(self) -> Description:
         table = self.table
         model = "Survival curves" if table.has_only_curves else METHOD_NAMES[table.family][0]
-        of_sites = (SITE_DISCLOSURE,) if table.regression.site_effects else ()
-        return Description(
-            f"{model} of {table.target!r}, on all complete rows", notices=(*self.reconstruction_notices, *of_sites)
-        )
+        notices = [*self.reconstruction_notices, *warn_of_event_times(self.settings)]
+        if table.per_site:
+            notices.append(describe_own_fits(table))
+        elif table.regression.site_effects:
+            notices.append(SITE_DISCLOSURE)
+        return Description(f"{model} of {table.target!r}, on all complete rows", notices=tuple(notices))
 
     def list_splits(self) -> list[SplitBy]:
         table = self.table
@@ -68,6 +74,18 @@ class RegressionKind(SumKind):
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         return present_regression(self.settings, fields)
+
+    def describe_rows(
+        self,
+        store: Store,
+        round_: int,
+        state: State,
+        own: Mapping[str, Estimate],
+        used: Mapping[str, Estimate | None] | None = None,
+    ) -> dict[str, Any]:
+        flows = {site: read_flow(each or {}) for site, each in read_sites(state, self.settings.roster).items()}
+        used = {site: flow["used"] for site, flow in flows.items() if flow}
+        return super().describe_rows(store, round_, state, own, used)
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:
         return Design(self.table).at_site(rows, client)

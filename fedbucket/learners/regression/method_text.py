@@ -36,6 +36,11 @@ def describe_methods(settings: FederationSettings) -> Iterator[str]:
         )
         yield f"{bounded}, to bound their influence."
     yield _describe_intervals(table, is_private)
+    if table.per_site:
+        yield (
+            "We also fitted the model at each site alone, and pooled the estimates of the main input by the "
+            "random-effects method of DerSimonian and Laird, with a Hartung-Knapp interval."
+        )
 
 
 def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
@@ -46,7 +51,7 @@ def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
     intervals = "intervals that include the privacy noise" if is_private else "intervals from Greenwood's formula"
     independent = ", taking a person's rows as independent" if table.person and not is_private else ""
     return (
-        f"We estimated survival without {describe_outcome(table, names)} by the life-table method{by}, in "
+        f"We estimated unadjusted survival without {describe_outcome(table, names)} by the life-table method{by}, in "
         f"{len(survival.grid)} intervals up to {end}, with pointwise confidence {intervals}{independent}."
     )
 
@@ -73,7 +78,7 @@ def _describe_model(design: Design, names: Names, is_private: bool) -> str:
         )
     else:
         model = f"a Cox model, with {table.survival.ties.title()}'s method for ties and all follow-up,"
-        sites = "a baseline hazard for each site"
+        sites = "a baseline hazard for each site (stratified by site)"
     return f"We fitted {model} on {series(terms)}, with {sites}."
 
 

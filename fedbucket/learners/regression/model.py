@@ -18,6 +18,8 @@ from fedbucket.learners.sums.learner import State
 from fedbucket.tables.columns import Columns, Parsed
 from fedbucket.tables.encoding import Floats, ends
 
+# Shares of `_explain_by_sites`: from which an interval is withheld, and from which site is why it was withheld.
+_INSEPARABLE, _NEARLY_INSEPARABLE = 0.99, 0.95
 _PLAUSIBLE = 6  # scales from the centre, beyond which a value is reported as unusual
 
 
@@ -70,7 +72,24 @@ class RegressionModel:
     def withheld(self) -> list[Withheld]:
         """Why each term has no interval although the fit converged."""
         codes = self.state.get("model.withheld", np.zeros(len(self.design.terms)))
+        if self.is_noised and len(self.design.sites) > 1 and self.status == Status.CONVERGED:
+            limits = np.where(codes == Withheld.GIVEN, _INSEPARABLE, _NEARLY_INSEPARABLE)
+            codes = np.where(self._explain_by_sites() > limits, Withheld.INSEPARABLE, codes)
+        inseparable = codes == Withheld.INSEPARABLE
+        if inseparable.any():  # in the columns' own units, an interaction enters its main effects
+            depends = (self.design.to_own_units(self.state)[:, inseparable] != 0).any(axis=1)
+            codes = np.where(depends, Withheld.INSEPARABLE, codes)
         return [Withheld(int(code)) if code in list(Withheld) else Withheld.NO_INFORMATION for code in codes]
+
+    def _explain_by_sites(self) -> Floats:
+        """Return the share of each term's variance that the errors of the site effects explain; 0 for intercepts.
+
+        Noise hides that the information is singular. It then shows as errors that move together.
+        """
+        covariance, sites = self.state["model.covariance"], np.flatnonzero(self.design.is_intercept)[1:]
+        inverse = np.linalg.pinv(covariance[np.ix_(sites, sites)], hermitian=True)
+        explained = (covariance[:, sites] @ inverse * covariance[:, sites]).sum(axis=1)
+        return np.where(self.design.is_intercept, 0.0, explained / np.maximum(np.diag(covariance), 1e-100))
 
     @property
     def goodness(self) -> Goodness | None:
@@ -78,6 +97,7 @@ class RegressionModel:
         is_measured = "model.goodness" in self.state and not self.is_noised and not self.table.has_only_curves
         if not is_measured or self.status != Status.CONVERGED:
             return None
+        has_all_terms = Withheld.INSEPARABLE not in self.withheld
         value, deviance, pearson = self.state["model.goodness"].tolist()
         rows, parameters = float(self.state["model.counts"][0]), len(self.design.terms)
         if self.table.survival:
@@ -87,7 +107,7 @@ class RegressionModel:
             if not 0 < deviance < math.inf:
                 return None
             value = -rows / 2 * (math.log(2 * math.pi * deviance / max(rows, 1)) + 1)
-        aic = None if self.table.regression.ridge else 2 * (parameters - value)
+        aic = 2 * (parameters - value) if has_all_terms and not self.table.regression.ridge else None
         if self.table.survival:
             return Goodness(value, None, aic, None)
         return Goodness(value, deviance, aic, pearson / max(rows - parameters, 1))

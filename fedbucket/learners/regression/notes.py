@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterator
 
 from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Category
+from fedbucket.exchange.settings import Category, Table
 from fedbucket.exchange.statement import EXACT_SUMS
 from fedbucket.learners.regression.long_tails import IGNORED_TAIL, ignores_tail
 from fedbucket.learners.regression.model import RegressionModel
@@ -24,6 +24,16 @@ SITE_DISCLOSURE = Notice(
     "This reveals each site's size, outcome rate and input means, even under secure aggregation.",
 )
 _OVERDISPERSED = 1.2  # dispersion from which standard errors are a tenth too small
+
+
+def describe_own_fits(table: Table) -> Notice:
+    """Return what a person must know before approving per-site estimates."""
+    curves = ", and its events in each step of the curves" if table.survival else ""
+    return Notice(
+        "per-site",
+        "Results are per site: every party sees each site's own estimate, without noise or secure aggregation.",
+        f"The model file has each site's whole fit: its size, outcome rate, input means and coefficients{curves}.",
+    )
 
 
 def list_warnings(model: RegressionModel) -> Iterator[Notice]:
@@ -95,10 +105,7 @@ def _describe_sites(model: RegressionModel) -> Iterator[str]:
     if design.sites:
         yield f"Each site has an intercept of its own, and is compared with {design.sites[0]}."
     elif model.is_noised or model.table.survival is None:  # Cox's model is stratified
-        yield (
-            "Sites are not adjusted for, so differences between them can confound the estimates. "
-            "`fedbucket new --site-effects` gives each its own intercept."
-        )
+        yield ("Sites are not adjusted for, so differences between them can confound the estimates.")
     reasons = zip(design.terms, model.withheld, strict=True)
     if lacking := [design.name_term(term) for term, reason in reasons if reason == Withheld.NOT_ESTIMABLE]:
         yield (

@@ -6,21 +6,23 @@ from typing import Any
 
 from fedbucket.exchange.notices import Notice, without_repeats
 from fedbucket.exchange.settings import Category, FederationSettings, Table
+from fedbucket.learners.regression.answers import find_answers
 from fedbucket.learners.regression.clipped import noise_in_cases
 from fedbucket.learners.regression.curve_exhibits import Curves
-from fedbucket.learners.regression.design import Design, Term
+from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.method_text import describe_methods, describe_outcome
+from fedbucket.learners.regression.site_forest import SiteForest
 from fedbucket.learners.regression.term_table import TermTable, tabulate_coefficients
 from fedbucket.learners.sums.learner import study_of
 from fedbucket.models.coefficients import WEIGHTED_ROWS, Estimates, list_some
-from fedbucket.results.exhibits import CI, Exhibit
+from fedbucket.results.exhibits import Exhibit
 from fedbucket.results.flow import read_counts
 from fedbucket.results.intervals import around
 from fedbucket.results.names import Names, name_level
 from fedbucket.results.rounding import describe_count, format_count, format_significant
 from fedbucket.results.stored_tables import DataTable, parse_field
-from fedbucket.results.study import Answer, StudyResult
-from fedbucket.wording import count, sentence, series
+from fedbucket.results.study import StudyResult
+from fedbucket.wording import sentence, series
 
 _TITLES = {"binomial": "Odds ratios", "poisson": "Rate ratios", "gaussian": "Linear regression", None: "Survival"}
 _INTERCEPT = "(intercept)"
@@ -38,90 +40,21 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
     terms = TermTable(Design(table), estimates, names)
     curves = Curves(table.survival, estimates, names) if table.survival and estimates.curves else None
     remarks, recorded = estimates.split_notes()
-    answer, second = _find_answers(terms, curves)
+    answer, second = find_answers(terms, curves)
+    forest = SiteForest(terms)
     return StudyResult(
         title=title,
         answer=answer,
-        context=(*map(str, second), *_describe_rows(terms, summary)) if answer else (),
-        notices=without_repeats([*_list_warnings(terms, curves), *recorded, *_note_sites(terms)]),
+        context=(*forest.describe(), *map(str, second), *_describe_rows(terms, summary)) if answer else (),
+        notices=without_repeats(
+            [*_list_warnings(terms, curves), *forest.list_notices(), *recorded, *_note_sites(terms)]
+        ),
         exhibits=tuple(_list_exhibits(terms, curves, remarks)),
         details=(tabulate_coefficients(estimates, remarks),) if estimates.coefficients else (),
-        methods=methods,
-        data=tuple(_list_data(estimates)),
+        methods=(*methods, *_describe_idle_sites(terms)),
+        data=(*_list_data(estimates), *forest.list_data(), *([curves.median_data] if curves else [])),
         last_stage="Analysed for hazard ratios" if table.survival and not table.has_only_curves else "Analysed",
     )
-
-
-def _find_main_input(design: Design) -> str | None:
-    """Return the input that was named beforehand, or the only one."""
-    return design.table.regression.main_input or (next(iter(design.inputs)) if len(design.inputs) == 1 else None)
-
-
-def _find_answers(terms: TermTable, curves: Curves | None) -> tuple[Answer | None, list[Answer]]:
-    """Return the answer, and the other finding of a survival study that has both curves and a main input."""
-    main = _find_main_input(terms.design)
-    if not terms.coefficients:
-        return (curves.answer() if curves else None), []
-    if main is None:
-        return (curves.answer() if curves else _count_associations(terms)), []
-    effect = _describe_main_effect(terms, main)
-    if curves is None:
-        return effect, []
-    return (curves.answer(), [effect]) if curves.survival.group == main else (effect, [curves.answer()])
-
-
-def _count_associations(terms: TermTable) -> Answer:
-    no_effect = 1.0 if terms.estimates.ratio else 0.0
-    effects = [terms.effect(term) for term in terms.coefficients if not terms.design.is_site_effect(term)]
-    given = [effect for effect in effects if effect is not None]
-    outcome = describe_outcome(terms.design.table, terms.names)
-    if not given:
-        return Answer("", f"No {terms.measure} can be given", f" for {outcome}.")
-    clear = sum(not effect.ends[0] <= no_effect <= effect.ends[1] for effect in given)
-    withheld = f", and {len(effects) - len(given)} more withheld" if len(given) < len(effects) else ""
-    return Answer(
-        f"For {outcome}, ",
-        f"{clear} of {len(given)} adjusted {terms.measure}s",
-        f" {'has' if clear == 1 else 'have'} a {CI} that excludes {no_effect:g}{withheld}.",
-    )
-
-
-def _describe_main_effect(terms: TermTable, main: str) -> Answer:
-    design, names = terms.design, terms.names
-    subject, outcome = names.phrase(design.source(main)), describe_outcome(design.table, names)
-    pairs = [pair for pair in design.table.regression.interactions if main in pair]
-    if pairs:
-        others = series([names.phrase(design.source(name)) for pair in pairs for name in pair if name != main])
-        key = f"has no single {terms.measure}"
-        return Answer(f"For {outcome}, {subject} ", key, f", because the model lets it vary with {others}.")
-    effects = {term: effect for term in terms.main_effects(main) if (effect := terms.effect(term)) is not None}
-    if not effects:
-        return Answer("", f"No {terms.measure} can be given", f" for {subject}.")
-    adjusted = f", adjusted for {count(len(design.inputs) - 1, 'other input')}." if len(design.inputs) > 1 else "."
-    order = sorted(effects, key=lambda term: effects[term].value)
-    if len(order) > 1:
-        first, last = (
-            f"{terms.format_effect(effects[term], name)} for {terms.level(term[0])}"
-            for term, name in ((order[0], CI), (order[-1], ""))
-        )
-        before = f"Against {subject} = {terms.reference(main)}, the {terms.measure}s for {outcome} ranged "
-        return Answer(before, f"from {first} to {last}", adjusted)
-    value, interval = terms.format_effect(effects[order[0]], CI).split(" ", 1)
-    contrast = _describe_contrast(terms, order[0], subject)
-    if not terms.estimates.ratio:
-        unit = names.unit(design.table.target)
-        key = f"differed by {value} {unit}" if unit else f"differed by {value}"
-        return Answer(f"{contrast}, the mean of {outcome} ", key, f" {interval}{adjusted}")
-    quantity = terms.measure.removesuffix(" ratio")
-    before = f"{contrast}, the {quantity} of {outcome} {'were' if quantity == 'odds' else 'was'} "
-    return Answer(before, f"{value} times as high", f" {interval}{adjusted}")
-
-
-def _describe_contrast(terms: TermTable, term: Term, subject: str) -> str:
-    (factor,) = term
-    if factor.is_value:
-        return f"{sentence(terms.step(factor.column).words)} of {subject}"
-    return f"With {subject} = {terms.level(factor)} rather than {terms.reference(factor.column)}"
 
 
 def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str]:
@@ -144,9 +77,30 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
 
 def _note_sites(terms: TermTable) -> Iterator[Notice]:
     settings = terms.names.settings
-    is_stratified = terms.design.table.survival is not None and settings.guarantee is None
-    if terms.coefficients and not (terms.design.sites or is_stratified) and len(settings.roster) > 1:
+    if terms.coefficients and not (terms.design.sites or terms.is_stratified) and len(settings.roster) > 1:
         yield Notice("not-adjusted-for-site", "Not adjusted for site.")
+
+
+def _describe_idle_sites(terms: TermTable) -> Iterator[str]:
+    """Yield which sites added nothing to the estimates, as far as site effects or per-site results show."""
+    design, estimates = terms.design, terms.estimates
+    idle = [
+        each.site
+        for each in estimates.by_site
+        if each.rows == 0 or (terms.is_stratified and each.problem == "no events")
+    ]
+    if design.sites and terms.coefficients and design.table.survival is None:
+        if estimates.coefficients[0].term == _INTERCEPT:
+            idle += [
+                terms.level(term[0])
+                for term in design.terms
+                if design.is_site_effect(term) and term not in terms.coefficients
+            ]
+        else:  # the reference is idle, so no site can be compared with it
+            idle.append(design.sites[0])
+    if idle:
+        sites = series(sorted(set(idle)))
+        yield f"No information came from {sites}, for lack of usable rows or of differing outcomes."
 
 
 def _format_cases(cases: float, settings: FederationSettings) -> str:
@@ -165,11 +119,13 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
         yield WEIGHTED_ROWS
     if estimates.problem:
         yield Notice("not-converged", estimates.problem)
+    design = terms.design  # the answer does not rest on the sites' own intercepts, and the table marks withheld ones
+    of_sites = {design.name_term(term) for term in design.terms if design.is_site_effect(term)}
     withheld: dict[str, list[str]] = defaultdict(list)
     for each in estimates.coefficients:
-        if each.withheld:
+        if each.withheld and each.term not in of_sites:
             withheld[each.withheld].append(each.term)
-    if len(withheld) > 1:  # the main table has no intercept, which any other withheld term takes along
+    if len(withheld) > 1 or of_sites:  # the main table has no intercept, which any other withheld term takes along
         withheld = {reason: named for reason, named in withheld.items() if named != [_INTERCEPT]}
     if estimates.withheld:
         yield Notice("withheld", f"No standard errors or intervals: {estimates.withheld}.", remedy=_UNRELIABLE)
@@ -178,6 +134,8 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
             yield Notice("withheld", f"No interval for {list_some(named)}.", sentence(reason), _UNRELIABLE)
     if table.survival is not None and not estimates.problem:
         yield from _list_missing_curves(table, curves, names)
+    if curves is not None:
+        yield from curves.list_notices()
 
 
 def _list_missing_curves(table: Table, curves: Curves | None, names: Names) -> Iterator[Notice]:
@@ -200,13 +158,14 @@ def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, 
     outcome = describe_outcome(table, names)
     if curves is not None:
         by = f", by {names.phrase(curves.survival.group)}" if curves.survival.group else ""
-        yield curves.figure(f"Survival without {outcome}{by}")
+        yield curves.figure(f"Unadjusted survival without {outcome}{by}")
     if terms.coefficients:
-        is_adjusted = len(terms.design.inputs) > 1
+        is_adjusted = len(terms.design.inputs) > 1 or bool(terms.design.sites)
         measure = f"{terms.measure}s of" if terms.estimates.ratio else "differences in the mean of"
         unit = "" if terms.estimates.ratio or not names.unit(table.target) else f", {names.unit(table.target)}"
         caption = sentence(f"{'adjusted ' if is_adjusted else ''}{measure} {outcome}{unit}")
         yield terms.tabulate(caption, tuple(_list_notes(terms)), table.regression.main_input)
+    yield from SiteForest(terms).list_tables()
     if curves is not None:
         yield curves.table(() if terms.coefficients else remarks)
 
@@ -216,12 +175,20 @@ def _list_notes(terms: TermTable) -> Iterator[str]:
     yield f"CI, confidence interval, which includes sampling error{' and privacy noise' if is_private else ''}."
     adjusted = "is adjusted for all others, and " if len(terms.design.inputs) > 1 else ""
     yield f"Each {terms.measure} {adjusted}shows an association, not a cause."
+    if terms.is_stratified and len(terms.names.settings.roster) > 1:
+        yield "The model is stratified by site."
+    if any(terms.design.is_site_effect(term) and terms.effect(term) is None for term in terms.coefficients):
+        yield "A site whose own figure is withheld is still adjusted for."
     if terms.design.table.regression.interactions:
         yield "The row of an input that has an interaction holds where the other input is 0 or at its reference level."
 
 
 def _list_data(estimates: Estimates) -> Iterator[DataTable]:
-    for name, records in (("coefficients", estimates.coefficients), ("survival", estimates.curves)):
+    for name, records in (
+        ("coefficients", estimates.coefficients),
+        ("survival", estimates.curves),
+        ("by-site", estimates.by_site),
+    ):
         rows = [record.model_dump() for record in records]
         if rows:
             yield DataTable(name, list(rows[0]), [list(row.values()) for row in rows])

@@ -7,76 +7,35 @@ from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Self
 
 from fedbucket.exchange.errors import RequestError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings, Table
-from fedbucket.exchange.settings.regression import PRIVATE_ROUNDS, order_sites, source_column
+from fedbucket.exchange.settings.regression import (
+    AUTO,
+    MOST_STEPS,
+    PRIVATE_ROUNDS,
+    WITHHOLDING_VERSION,
+    order_sites,
+    source_column,
+)
 from fedbucket.learners.proposals.options import Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
-from fedbucket.learners.proposals.schema import build_table, find_column, retarget, with_event
-from fedbucket.learners.regression import drafts, file_survey
+from fedbucket.learners.proposals.schema import find_column, retarget, with_event
+from fedbucket.learners.regression import drafts, file_survey, site_adjustment, time_grid
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.forecast import measure_event_rate
 from fedbucket.learners.regression.notes import METHOD_NAMES
+from fedbucket.learners.regression.options import OPTIONS
 from fedbucket.learners.regression.references import choose_references
-from fedbucket.learners.regression.specification import FIELDS, Specification, specify_table
+from fedbucket.learners.regression.specification import Specification, change_section, specify_table
 from fedbucket.tables.column_options import split_level
-from fedbucket.tables.columns import join_columns, read_split
+from fedbucket.tables.columns import Columns, join_columns, read_split
 from fedbucket.tables.proposal import Proposal, propose
 from fedbucket.tables.sites import Sites
 from fedbucket.wording import count
 
 _EXACT_ROUNDS = 10
 _ANY_SITE = "site"  # stands for the site effects until the roster is known
-_OPTIONS = (
-    Option(
-        "--family",
-        "family",
-        "With --model glm: binomial (logistic regression) gives odds ratios, poisson rate ratios, and gaussian (linear "
-        "regression) mean differences.  [default: by the target]",
-        "FAMILY",
-        choices=("gaussian", "binomial", "poisson"),
-    ),
-    Option("--exposure", "exposure", "Poisson: the person-time or population at risk (offset).", "COLUMN"),
-    Option("--bounds", "bounds", "Public bounds on a numeric target, which ε needs.", "LOW HIGH", float, length=2),
-    Option(
-        "--time",
-        "time",
-        "Survival (time-to-event) analysis: the follow-up time. Gives Kaplan-Meier curves, and hazard ratios as in "
-        "Cox regression.",
-        "COLUMN",
-        selects="survival",
-    ),
-    Option("--event", "event", "Survival: the column and level of an event.", "COLUMN[=LEVEL]", selects="survival"),
-    Option("--group", "group", "Survival: the category whose levels get separate curves.", "COLUMN"),
-    Option(
-        "--input",
-        "inputs",
-        "A covariate, as COLUMN or log(COLUMN). Repeatable. '' gives survival curves alone.  [default: all columns]",
-        "COLUMN",
-        is_repeatable=True,
-    ),
-    Option("--main-input", "main_input", "The exposure or treatment that results lead with.", "COLUMN"),
-    Option("--interaction", "interactions", "Add the product of two inputs. Repeatable.", "A:B", is_repeatable=True),
-    Option(
-        "--reference",
-        "references",
-        "A category's reference level. Makes numeric codes a category. Repeatable.  [default: natural or common]",
-        "COLUMN=LEVEL",
-        is_repeatable=True,
-    ),
-    Option("--ridge", "ridge", "A ridge (L2) penalty.", "PENALTY", float, default=0.0, at_least=0),
-    Option("--site-effects", "site_effects", "Adjust for site, which reveals each site's means.", type=bool),
-    Option("--robust", "robust", "Robust (sandwich) standard errors, which a private fit always has.", type=bool),
-    Option(
-        "--event-rate",
-        "event_rate",
-        "The share of rows with the outcome, only for the forecast of a private fit.  [default: that of the tables]",
-        "SHARE",
-        float,
-        above=0,
-        below=1,
-    ),
-)
 
 
 @dataclass(frozen=True)
@@ -97,7 +56,7 @@ class RegressionRequest(Specification, ModelRequest):
     event_rate: float | None = None
 
     title: ClassVar[str] = "Regression (--model glm) and survival analysis (--time, --event)"
-    options: ClassVar[Sequence[Option]] = _OPTIONS
+    options: ClassVar[Sequence[Option]] = OPTIONS
     examples: ClassVar[Mapping[str, str]] = {
         "Odds ratios (logistic regression)": "--model glm --target died --main-input smoker",
         "Survival curves and hazard ratios": "--time months --event died=yes --group arm",
@@ -115,8 +74,15 @@ class RegressionRequest(Specification, ModelRequest):
         if bool(self.time) != bool(self.event):
             missing = "event" if self.time else "time"
             raise RequestError(missing, "is missing: a survival model needs both a time and an event")
-        if self.group and not self.time:
-            raise RequestError("group", "applies only to a survival model", related=["time", "event"])
+        for field in ("group", "horizon", "steps"):
+            if getattr(self, field) and not self.time:
+                raise RequestError(field, "applies only to a survival model", related=["time", "event"])
+        if self.steps is not None and not 1 <= self.steps <= MOST_STEPS:
+            raise RequestError("steps", f"expected 1 to {MOST_STEPS}, got {self.steps}")
+        if self.horizon is not None and not 0 < self.horizon < math.inf:
+            raise RequestError("horizon", f"expected a time above 0, got {self.horizon}")
+        if self.per_site and self.private and scope.is_private:
+            raise RequestError("per_site", "needs a study without differential privacy", related=["is_private"])
         only_for_glm = {"target": scope.target, "family": self.family, "exposure": self.exposure, "bounds": self.bounds}
         for field, value in only_for_glm.items():
             if value and self.time:
@@ -124,7 +90,15 @@ class RegressionRequest(Specification, ModelRequest):
 
     def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
         request = self._within(scope, sites.names)
-        return propose_regression(sites, scope.target, scope.person, request, scope.include or (), scope.event_level)
+        return propose_regression(
+            sites,
+            scope.target,
+            scope.person,
+            request,
+            scope.include or (),
+            scope.event_level,
+            scope.units.get(request.time or ""),
+        )
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
         request = self._within(scope, schema.columns)
@@ -135,6 +109,13 @@ class RegressionRequest(Specification, ModelRequest):
         table, _ = specify_table(content, ignored, request, include=None)
         if request.chooses_references and not schema.is_regression:
             table = choose_references(table)
+        if table.survival is not None:
+            unit = _find_unit(table, scope.units.get(table.survival.time))
+            grid = time_grid.divide_grid(request.grid, unit, request.steps) if request.steps else request.grid
+            table = _set_grid(table, grid, request, is_chosen=True)
+        if not request.private and not table.has_only_curves and (table.survival or self.site_effects is not False):
+            table = change_section(table, version=WITHHOLDING_VERSION)  # no rows show what is constant within sites
+        table = _propose_site_effects(table, request)
         return self.adapt_to_roster(table, {_ANY_SITE: 1}, request.private)
 
     def adapt_to_roster(self, table: Table, examples: Mapping[str, int], is_private: bool) -> Table:
@@ -150,11 +131,24 @@ class RegressionRequest(Specification, ModelRequest):
         return self.event_rate
 
     def describe(self, settings: FederationSettings) -> Iterator[str]:
-        return describe_regression(settings)
+        yield from describe_regression(settings)
+        is_stratified = self.time and settings.guarantee is None
+        if self.site_effects is False and len(settings.client) > 1 and not is_stratified:
+            yield "The model does not adjust for site, which can confound its estimates."
 
     @classmethod
     def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
         drafts.complete_study(content, examples, changed)
+
+    @classmethod
+    def drop_unaffordable(
+        cls, settings: FederationSettings, drafted: Mapping[str, Any], event_rate: float | None
+    ) -> tuple[Table, Notice] | None:
+        table = settings.table
+        if table is None or not table.is_regression or drafted[table.model].get("site_effects") != AUTO:
+            return None
+        obstacle = site_adjustment.find_obstacle(settings, event_rate)
+        return None if obstacle is None else (change_section(table, site_effects=()), obstacle)
 
     @classmethod
     def needs_all_clients(cls, content: Mapping[str, Any]) -> bool:
@@ -172,18 +166,20 @@ def propose_regression(
     request: RegressionRequest,
     include: Sequence[str] = (),
     event_level: str | None = None,
+    time_unit: str | None = None,
 ) -> Proposal:
     """Return the proposal; raises TaskError or SettingsError for data or options that such a model cannot have.
 
     Args:
         include: inclusion criteria, such as `age >= 18`. Their columns need not be inputs.
         event_level: as in `Scope`.
+        time_unit: that of the time column, if the user names it.
     """
     event = split_level(request.event, sites.names)[0] if request.event else None
     for field, name in {"time": request.time, "event": event, "exposure": request.exposure}.items():
         if name and name not in sites.names:
             raise RequestError(field, f"expected a column of every table, got {name!r}: {', '.join(sites.names[:10])}")
-    levels = None
+    levels, has_grid = None, bool(request.grid)
     if request.time and event:
         file_survey.require_numbers(sites, request.time, "times that are numbers from 0 on")
         levels = file_survey.read_event_levels(sites, event)
@@ -195,7 +191,9 @@ def propose_regression(
     ignored = {name: reason for name, reason in proposal.ignored.items() if name not in content["columns"]}
     table, unused = specify_table(content, ignored, request, include)
     table = with_event(table, event_level)
-    rows = join_columns([read_split(source, table).training for source in sites.sources])
+    by_site = [read_split(source, table).training for source in sites.sources]
+    rows = join_columns(by_site)
+    table = _adapt_grid(table, rows, request, has_grid, time_unit)
     if request.chooses_references:
         table = choose_references(table, rows, [name for name in table.features if sites.list_orders(name)])
     doubtful = _describe_codes(sites, table) | file_survey.describe_incomplete_rows(table, rows)
@@ -204,9 +202,11 @@ def propose_regression(
             doubtful[name] = doubt
     if request.private:
         doubtful |= file_survey.describe_loose_bounds(table, rows)
+    table, notices = _adjust_for_site(table, by_site, request)
     return replace(
         RegressionProposal(**vars(proposal), event_rate=measure_event_rate(table, rows)),
         table=table,
+        notices=notices,
         ignored=ignored | unused,
         rare=proposal.rare if table.family == "binomial" else (),
         rare_levels={name: rare for name, rare in proposal.rare_levels.items() if name in table.columns},
@@ -216,9 +216,7 @@ def propose_regression(
 
 def with_site_effects(table: Table, examples: Mapping[str, int]) -> Table:
     """Return the table with an intercept for each of the clients, which declare so many examples."""
-    content = table.model_dump(mode="json")
-    content[table.model]["site_effects"] = order_sites(examples)
-    table = build_table(content, FIELDS)
+    table = change_section(table, site_effects=order_sites(examples))
     _ = Design(table).terms  # refuses too many
     return table
 
@@ -240,8 +238,49 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
     yield f"{method} of {outcome} with {count(len(Design(table).terms) - 1, 'term')}, for {estimates}"
     if table.survival and settings.guarantee is None:
         yield "The model is stratified by site, so it needs no site effects."
-    elif len(settings.client) > 1 and not table.regression.site_effects:
-        yield "The model does not adjust for site, which can confound its estimates: see --site-effects."
+    elif table.regression.site_effects:
+        yield "The model is adjusted for site."
+
+
+def _propose_site_effects(table: Table, request: Specification) -> Table:
+    is_default = request.site_effects is None and not table.has_only_curves
+    return change_section(table, site_effects=AUTO) if is_default else table
+
+
+def _adjust_for_site(table: Table, sites: list[Columns], request: Specification) -> tuple[Table, list[Notice]]:
+    """Return the table with the default site effects, unless the files show that an input is inseparable from site."""
+    is_required = bool(request.site_effects) or (table.survival is not None and not request.private)
+    if request.site_effects is False and not is_required:
+        return table, []
+    inseparable = site_adjustment.find_inseparable_inputs(table, sites)
+    if not inseparable:
+        return _propose_site_effects(table, request), []
+    if is_required and not request.private:
+        table = change_section(table, version=WITHHOLDING_VERSION)
+    return table, [site_adjustment.warn_of_inseparable(inseparable, is_required)]
+
+
+def _adapt_grid(table: Table, rows: Columns, request: Specification, is_given: bool, unit: str | None) -> Table:
+    """Return the table with the grid that suits the rows. A private study keeps its few steps unless it asks."""
+    if table.survival is None:
+        return table
+    time_grid.check_horizon(rows.values[table.survival.time], request.horizon)
+    grid = request.grid
+    if not is_given and (request.steps or not request.private):
+        grid = time_grid.choose_grid(table, rows, _find_unit(table, unit), request.steps, request.horizon)
+    return _set_grid(table, grid, request, is_chosen=is_given)
+
+
+def _set_grid(table: Table, grid: Sequence[float], request: Specification, is_chosen: bool) -> Table:
+    is_fine = not request.private and (request.steps is not None or (is_chosen and time_grid.is_fine(grid)))
+    grid = time_grid.add_horizon(grid, request.horizon, request.steps)
+    return change_section(table, grid=grid, horizon=request.horizon, fine_grid=is_fine)
+
+
+def _find_unit(table: Table, named: str | None) -> str | None:
+    assert table.survival is not None, "only a survival model has a time"
+    time = table.survival.time
+    return time_grid.find_time_unit(named or getattr(table.columns[time], "unit", None) or time)
 
 
 def _adapt_files(sites: Sites, proposed: Table, request: Specification, events: list[str] | None) -> dict[str, Any]:

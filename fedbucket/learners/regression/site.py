@@ -14,13 +14,15 @@ from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.sums.site import SumSite
 from fedbucket.models.table_model import Predictor
 from fedbucket.results.scores import Scores
+from fedbucket.tables.exclusions import warn_of_dependence
 
 
 class RegressionSite(SumSite):
     """A regression holds out no rows, so only a test set, or the rows of its own fit, can be scored."""
 
     def list_input_warnings(self) -> list[Notice]:
-        return [*self._warn_of_logarithms(), *self._warn_of_event_rate()]
+        biased = warn_of_dependence(self.table, self.split.training, self._read_summed_rows())
+        return [*biased, *self._warn_of_logarithms(), *self._warn_of_event_rate()]
 
     def _warn_of_logarithms(self) -> list[Notice]:
         design, rows = Design(self.table), self.split.training

@@ -6,7 +6,8 @@ from typing import Any, Self
 
 from fedbucket.exchange.errors import RequestError
 from fedbucket.exchange.settings import Table, validate
-from fedbucket.exchange.settings.regression import Glm, Survival, choose_version, source_column
+from fedbucket.exchange.settings.models import NEWEST_METHOD
+from fedbucket.exchange.settings.regression import WITHHOLDING_VERSION, Glm, Survival, choose_version, source_column
 from fedbucket.learners.proposals.schema import build_table
 from fedbucket.tables.cells import word
 from fedbucket.tables.column_options import match_leading_name, match_term, split_level
@@ -30,7 +31,10 @@ class Specification:
         inputs: the only ones that get coefficients, each as COLUMN or log(COLUMN); empty for all, and "" for none.
         bounds: the agreed range of a numeric response.
         private: False turns differential privacy off, whatever the scope says.
-        site_effects: whether each site gets an intercept. They are added once the clients are known.
+        site_effects: whether each site gets an intercept. None gives them wherever the study can have them.
+        per_site: whether an exact study also gives each site's own estimate of the main input.
+        horizon: the time at which the answer states survival.
+        steps: the most steps of the grid, whatever the number of events.
         grid: the times at which survival curves are estimated; empty takes them from the files or the schema.
         main_input: the input that results lead with. It does not affect the fit.
         chooses_references: whether a category without a reference level gets a natural or a common one.
@@ -47,11 +51,14 @@ class Specification:
     ridge: float = 0.0
     bounds: tuple[float, float] | None = None
     private: bool = True
-    site_effects: bool = False
+    site_effects: bool | None = None
     robust: bool = False
     grid: Sequence[float] = ()
     main_input: str | None = None
     chooses_references: bool = True
+    per_site: bool = False
+    horizon: float | None = None
+    steps: int | None = None
 
     def matched_with(self, names: Collection[str]) -> Self:
         """Return the same with its columns spelled as in `names`."""
@@ -92,6 +99,9 @@ def specify_table(
     section = _specify_survival(content, asked, names) if asked.time else _specify_glm(content, asked)
     section["version"] = choose_version(section.get("family"), asked.private)
     section |= {"ridge": asked.ridge, "robust": asked.robust and not asked.private}
+    content["per_site"] = asked.per_site
+    if asked.per_site:
+        content["method"], section["version"] = NEWEST_METHOD, WITHHOLDING_VERSION
     content[content["model"]] = section
     unused = _select_inputs(content, ignored, asked, include)
     section["main_input"] = _find_main_input(asked.main_input, section.get("inputs", ()))
@@ -101,6 +111,13 @@ def specify_table(
         columns[name] |= {"reference": word(level or "")}
     table = build_table(content, FIELDS)
     return table if include is None else with_criteria(table, include), unused
+
+
+def change_section(table: Table, **changes: Any) -> Table:
+    """Return a regression's table with other settings in its own section; raises RequestError."""
+    content = table.model_dump(mode="json")
+    content[table.model] |= changes
+    return build_table(content, FIELDS)
 
 
 def _specify_survival(content: dict[str, Any], asked: Specification, names: Collection[str]) -> dict[str, Any]:

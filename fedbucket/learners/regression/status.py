@@ -32,6 +32,7 @@ class Withheld(IntEnum):
     NOT_ESTIMABLE = 4
     OUTLIERS = 5
     LONG_TAIL = 6
+    INSEPARABLE = 7
 
 
 USABLE = (Status.CONVERGED, Status.TOO_NOISY, Status.INCOMPLETE, Status.UNSETTLED)

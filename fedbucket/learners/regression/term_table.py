@@ -48,6 +48,18 @@ class TermTable:
         """What each term's figure is: a ratio, or a difference in the mean."""
         return self.estimates.ratio or "difference"
 
+    @property
+    def axis(self) -> Axis:
+        """The axis of a forest plot."""
+        if self.estimates.ratio:
+            return Axis(sentence(self.measure), "log", reference=1.0)
+        return Axis(sentence(self.measure), "linear", reference=0.0)
+
+    @property
+    def is_stratified(self) -> bool:
+        """Whether it is Cox's model, in which each site has its own baseline hazard."""
+        return self.design.table.survival is not None and self.names.settings.guarantee is None
+
     @cached_property
     def coefficients(self) -> dict[Term, Coefficient]:
         """The coefficient of each term that has one, except the intercept."""
@@ -67,8 +79,12 @@ class TermTable:
         coefficient = self.coefficients[term]
         if coefficient.low is None or coefficient.high is None:
             return None
+        return self.per_step(term, between(coefficient.estimate, coefficient.low, coefficient.high))
+
+    def per_step(self, term: Term, coefficient: Estimate) -> Estimate:
+        """Return the ratio or difference per step for a term's coefficient per unit."""
         size = math.prod(self.step(factor.column).size for factor in term if factor.is_value)
-        figures = [size * each for each in (coefficient.estimate, coefficient.low, coefficient.high)]
+        figures = [size * each for each in (coefficient.value, *coefficient.ends)]
         if self.estimates.ratio:
             figures = [math.exp(min(each, _LARGEST_LOG)) for each in figures]
         return between(*figures)
@@ -111,23 +127,21 @@ class TermTable:
         inputs = sorted(self.design.inputs, key=lambda name: name != main)
         rows = [row for name in inputs for row in self._list_rows(name, self.main_effects(name), name == main)]
         others = [term for term in self.coefficients if len(term) > 1 or term[0].is_missing]
-        rows += [self._make_row(" × ".join(map(self._name_factor, term)), term) for term in others]
+        rows += [self._make_row(" × ".join(map(self.name_factor, term)), term) for term in others]
         rows += self._list_rows(SITE, [term for term in self.coefficients if term[0].column == SITE], False)
-        scale, no_effect = ("log", 1.0) if self.estimates.ratio else ("linear", 0.0)
-        axis = Axis(sentence(self.measure), scale, reference=no_effect)  # type: ignore[arg-type]
         head = ("Characteristic", f"{sentence(self.measure)} ({CI})", "p")
-        return Table(f"{self.measure.replace(' ', '-')}s", caption, head, tuple(rows), notes, axis)
+        return Table(f"{self.measure.replace(' ', '-')}s", caption, head, tuple(rows), notes, self.axis)
 
     def _list_rows(self, name: str, terms: list[Term], is_main: bool) -> Iterator[Row]:
         if len(terms) == 1:
-            yield self._make_row(self._name_factor(terms[0][0]), terms[0], is_strong=is_main)
+            yield self._make_row(self.name_factor(terms[0][0]), terms[0], is_strong=is_main)
         elif terms:
             no_effect = 1.0 if self.estimates.ratio else 0.0
             yield Row(self._label(name), is_strong=is_main)
             cells = (f"{no_effect:g} (reference)", "")
             yield Row(self.reference(name), cells, Mark(no_effect, is_reference=True), is_indented=True)
             for term in terms:
-                yield self._make_row(self.level(term[0]), term, full_label=self._name_factor(term[0]))
+                yield self._make_row(self.level(term[0]), term, full_label=self.name_factor(term[0]))
 
     def _make_row(self, label: str, term: Term, is_strong: bool = False, full_label: str | None = None) -> Row:
         effect, p_value = self.effect(term), self.coefficients[term].p_value
@@ -141,7 +155,8 @@ class TermTable:
     def _label(self, name: str) -> str:
         return "Site" if name == SITE else self.names.label(self.design.source(name))
 
-    def _name_factor(self, factor: Factor) -> str:
+    def name_factor(self, factor: Factor) -> str:
+        """Return a factor with its step or its reference: "Age, per 10 years"."""
         label = self._label(factor.column)
         if factor.is_missing:
             return f"{label}, missing"

@@ -96,6 +96,11 @@ def read_sites(state: State, sites: Collection[str]) -> dict[str, State | None]:
     return {site: _read_site(state, site) if is_there else None for site, is_there in answered}
 
 
+def list_sites(state: State) -> list[str]:
+    """Return the sites that have a state of their own, in the order of the roster."""
+    return sorted({name.split(".")[1] for name in state if name.startswith("sites.") and name != _ANSWERED})
+
+
 def _name_for(site: str, state: State) -> dict[str, Floats]:
     return {f"sites.{site}.{name}": tensor for name, tensor in state.items() if not name.startswith(SHARED)}
 

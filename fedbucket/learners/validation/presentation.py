@@ -8,12 +8,12 @@ from fedbucket.exchange.documents import Document
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.evaluation.presentation import plot_calibration
-from fedbucket.learners.validation.pooling import Pooled
 from fedbucket.learners.validation.predictions import event_of, section_of
 from fedbucket.learners.validation.results import name_figure
 from fedbucket.results.exhibits import CI, Axis, Exhibit, Figure, Mark, Point, Row, Table
 from fedbucket.results.intervals import Estimate, around
 from fedbucket.results.names import Names
+from fedbucket.results.pooling import Pooled
 from fedbucket.results.rounding import (
     NOT_GIVEN,
     WITHHELD,

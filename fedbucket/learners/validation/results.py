@@ -6,8 +6,8 @@ from typing import Any
 
 from fedbucket.exchange.notices import Notice
 from fedbucket.learners.validation.outcomes import BY_RESULT, Figure, Findings, RiskGroup
-from fedbucket.learners.validation.pooling import Pooled, Scale, pool
 from fedbucket.results.intervals import Estimate, between
+from fedbucket.results.pooling import Pooled, Scale, pool
 from fedbucket.results.stored_tables import Cell, ResultTable
 from fedbucket.wording import series
 

@@ -15,8 +15,8 @@ from benchmarks.tables.validation import (
     make_table,
     run_study,
 )
-from fedbucket.learners.validation.pooling import pool
 from fedbucket.results.intervals import around
+from fedbucket.results.pooling import pool
 from fedbucket.tables.columns import join_columns
 from tests.support.tables import columns_of
 

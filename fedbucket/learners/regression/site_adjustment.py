@@ -1,0 +1,80 @@
+"""Whether a new regression can have the site effects that it gets by default."""
+
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.notices import Notice
+from fedbucket.exchange.settings import FederationSettings, Table
+from fedbucket.learners.regression.design import MAX_TERMS, Design
+from fedbucket.learners.regression.families import response_of
+from fedbucket.learners.regression.forecast import forecast_regression
+from fedbucket.models.coefficients import list_some
+from fedbucket.tables.columns import Columns, join_columns
+from fedbucket.tables.encoding import Floats
+
+_SINGULAR = 1e-10  # eigenvalue of the terms' covariance, scaled by their variances over all sites
+_UNADJUSTED = "The model is not adjusted for site, so differences between sites can confound its estimates."
+
+
+def find_inseparable_inputs(table: Table, sites: Sequence[Columns]) -> list[str]:
+    """Return the inputs with a term that the pooled rows determine, but the comparisons within sites do not."""
+    design = Design(table)
+    sites = [rows for rows in map(design.complete_rows, sites) if len(rows)]
+    if len(sites) < 2 or not design.inputs:
+        return []
+    state, pooled = design.initial_state(), join_columns(sites)
+    state["design.centres"] = np.array(
+        [np.nan_to_num(design.values_of(name, pooled.values)).mean() for name in design.numbers]
+    )
+
+    def scatter(rows: Columns) -> Floats:
+        means = sum(design.matrix(state, chunk.values).sum(axis=0) for chunk in rows.chunks()) / len(rows)
+        centred = (design.matrix(state, chunk.values) - means for chunk in rows.chunks())
+        return np.asarray(sum(each.T @ each for each in centred))
+
+    def is_informative(rows: Columns) -> bool:
+        responses = response_of(design, state, rows.values)
+        return table.family == "gaussian" or bool(
+            responses.any() and not (table.family == "binomial" and responses.all())
+        )
+
+    total = scatter(pooled)
+    within = sum((scatter(rows) for rows in sites if is_informative(rows)), np.zeros_like(total))
+    lost = _find_aliased(within, np.diag(total)) & ~_find_aliased(total, np.diag(total))
+    return sorted({design.source(factor.column) for index in np.flatnonzero(lost) for factor in design.terms[index]})
+
+
+def _find_aliased(scatter: Floats, variances: Floats) -> NDArray[np.bool_]:
+    scales = np.sqrt(np.where(variances > 0, variances, 1.0))
+    values, vectors = np.linalg.eigh(scatter / np.outer(scales, scales))
+    return np.asarray(np.square(vectors[:, values < _SINGULAR]).sum(axis=1) > 1e-6)
+
+
+def warn_of_inseparable(inputs: Sequence[str], is_adjusted: bool) -> Notice:
+    """Return what follows from inputs that cannot be separated from site."""
+    cause = (
+        f"{list_some([*map(repr, inputs)])} cannot be separated from site, as when an input is constant within sites."
+    )
+    if is_adjusted:
+        return Notice("withheld", cause, "Such terms will have no estimate.")
+    return Notice("site-confounding", _UNADJUSTED, cause, "To adjust for site, choose other inputs.")
+
+
+def find_obstacle(settings: FederationSettings, event_rate: float | None) -> Notice | None:
+    """Return why a study should do without the site effects that it has; None if it can afford them."""
+    table = settings.table
+    if table is None or not table.regression.site_effects:
+        return None
+    try:
+        _ = Design(table).terms
+    except SettingsError:
+        cause = f"With an intercept per site, it would have more than {MAX_TERMS} terms."
+        return Notice("site-confounding", _UNADJUSTED, cause, "Choose fewer inputs.")
+    if any(notice.code == "excess-noise" for notice in forecast_regression(settings, event_rate).notices):
+        cause = "With an intercept per site, its intervals would probably be withheld."
+        remedy = "Choose fewer inputs or a larger ε, or ask for site effects explicitly."
+        return Notice("site-confounding", _UNADJUSTED, cause, remedy)
+    return None
