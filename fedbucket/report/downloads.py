@@ -52,7 +52,7 @@ def list_downloads(result: StudyResult, name: str, title: str, data: Iterable[Da
     if has_word():
         from fedbucket.report.word import write_document
 
-        yield Download("Tables and methods (Word)", f"{name}.docx", _WORD, write_document(result, title))
+        yield Download("Tables, figures and methods (Word)", f"{name}.docx", _WORD, write_document(result, title))
     for file_name, _, content in list_files(result, with_details=False):
         stem = file_name.removesuffix(".svg").replace("-", " ").capitalize()
         label = "Flow diagram" if stem == "Flow" else stem.replace("Roc ", "ROC ").replace("Auc ", "AUC ")

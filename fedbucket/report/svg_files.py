@@ -20,6 +20,7 @@ from fedbucket.results.flow import Flow
 from fedbucket.results.study import StudyResult
 
 _MARGIN, _LINE = 16, 18  # px
+_REASON_LENGTH = 60  # characters in a line of the flow diagram
 _INK, _SOFT = "#1b1f24", "#565d66"
 _SERIES = ("#0b57a4", "#ab4a0a", "#1b7340", "#7b3fa0", "#4a5058", "#a02c5a")
 _DASHES = ("none", "7 4", "2 4", "11 4 2 4", "4 4", "14 5")
@@ -128,13 +129,14 @@ def _draw_flow(flow: Flow) -> Chart:
         y += 48
         if number == len(flow.stages):
             break
-        gap = _LINE * len(stage.leaving) + 44
+        reasons = [line for reason, count in stage.leaving for line in wrap(f"{reason}: {count}", _REASON_LENGTH)]
+        gap = _LINE * len(reasons) + 44
         parts.append(tag("line", x1=60, x2=60, y1=y, y2=y + gap, class_="box"))
         parts.append(tag("polygon", points=f"55,{y + gap - 8} 65,{y + gap - 8} 60,{y + gap}"))
         if stage.leaving:
             parts.append(tag("line", x1=60, x2=180, y1=y + gap / 2, y2=y + gap / 2, class_="box"))
             parts.append(tag("rect", x=180, y=y + 16, width=400, height=gap - 32, class_="box"))
-        for line, (reason, count) in enumerate(stage.leaving):
-            parts.append(text(f"{reason}: {count}", x=192, y=y + 35 + _LINE * line))
+        for line, reason in enumerate(reasons):
+            parts.append(text(reason, x=192, y=y + 35 + _LINE * line))
         y += gap
     return Chart(canvas(flow.title, "A flow diagram with its counts.", y, parts), left=0, right=0)

@@ -1,7 +1,8 @@
-"""A study's answer, tables and methods as a Word document. It needs the extra `docx`."""
+"""A study's answer, tables, figures and methods as a Word document. It needs the extra `docx`."""
 
 import io
 from collections.abc import Sequence
+from importlib.util import find_spec
 
 from docx import Document
 from docx.document import Document as WordDocument
@@ -11,12 +12,14 @@ from docx.oxml import OxmlElement
 from docx.shared import Cm, Emu, Pt, RGBColor
 from docx.text.paragraph import Paragraph
 
+from fedbucket.report.svg_files import list_files
 from fedbucket.report.text import plain_text
-from fedbucket.results.exhibits import Table
+from fedbucket.results.exhibits import Figure, Table
 from fedbucket.results.study import StudyResult
 
 _PAGE = (Cm(21.0), Cm(29.7))  # A4
 _MARGIN = Cm(2.2)
+_AROUND_FIGURE = Cm(3.5)  # for its caption and notes
 _CHARACTER = Cm(0.22)  # the width of a bold character in a cell, generously
 _MOST_UPRIGHT = 5  # columns on a portrait page
 _MOST_UNBROKEN = 25  # rows of a table that stays on one page with its notes
@@ -40,6 +43,7 @@ def write_document(result: StudyResult, title: str) -> bytes:
     document.add_paragraph(plain_text(" ".join(result.methods)))
     for number, table in enumerate(tables, start=1):
         _add_table(document, table, number)
+    _add_figures(document, result)
     for heading in document.element.xpath("//w:tbl/w:tr[1]"):  # repeated on each page; python-docx has no setting
         heading.get_or_add_trPr().append(OxmlElement("w:tblHeader"))
     content = io.BytesIO()
@@ -69,10 +73,30 @@ def _add_table(document: WordDocument, table: Table, number: int) -> None:
         caption = f"Table {number}. {table.caption}{' (continued)' if start else ''}"
         document.add_paragraph(plain_text(caption), "Caption")
         _add_grid(document, table, slice(start, start + _MOST_COLUMNS))
-    if table.notes:
+    _add_notes(document, table.notes)
+
+
+def _add_figures(document: WordDocument, result: StudyResult) -> None:
+    if find_spec("resvg_py") is None:  # the extra was installed before 0.4.0
+        document.add_paragraph("For the figures, install fedbucket's extra “docx” again, and repeat the export.")
+        return
+    from fedbucket.report.word_figures import add_picture
+
+    (section,) = document.sections
+    room = (section.page_width or 0) - 2 * _MARGIN, (section.page_height or 0) - 2 * _MARGIN - _AROUND_FIGURE
+    notes = {f"{exhibit.name}.svg": exhibit.notes for exhibit in result.exhibits if isinstance(exhibit, Figure)}
+    for number, (name, caption, svg) in enumerate(list_files(result, with_details=False), start=1):
+        document.add_paragraph(plain_text(f"Figure {number}. {caption}"), "Caption")
+        add_picture(document, svg, plain_text(caption), room)
+        document.paragraphs[-1].paragraph_format.keep_with_next = bool(notes.get(name))
+        _add_notes(document, notes.get(name, ()))
+
+
+def _add_notes(document: WordDocument, notes: Sequence[str]) -> None:
+    if notes:
         paragraph = document.add_paragraph()
         paragraph.paragraph_format.space_before = Pt(4)
-        paragraph.add_run(plain_text(" ".join(table.notes))).font.size = Pt(8.5)
+        paragraph.add_run(plain_text(" ".join(notes))).font.size = Pt(8.5)
 
 
 def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:

@@ -1,0 +1,40 @@
+"""A figure in a Word document: as SVG for Word 2016 and later, with a PNG for other programs."""
+
+import io
+from functools import lru_cache
+from xml.etree.ElementTree import fromstring
+
+from docx.document import Document as WordDocument
+from docx.opc.constants import RELATIONSHIP_TYPE
+from docx.opc.part import Part
+from docx.oxml import parse_xml
+from docx.oxml.ns import nsdecls
+from docx.shared import Pt
+from resvg_py import svg_to_bytes
+
+_PIXEL = Pt(0.75)
+_PIXELS_PER_POINT = 2.5  # of the PNG: 180 per inch
+_FONTS = "svg, text { font-family: Helvetica, Arial, 'Liberation Sans', 'DejaVu Sans', 'Noto Sans', sans-serif }"
+_SVG_EXTENSION = (
+    f'<a:extLst {nsdecls("a", "r")}><a:ext uri="{{96DAC541-7B7A-43D3-8B79-37D633B846F1}}">'
+    '<asvg:svgBlip xmlns:asvg="http://schemas.microsoft.com/office/drawing/2016/SVG/main" r:embed="%s"/>'
+    "</a:ext></a:extLst>"
+)
+
+
+def add_picture(document: WordDocument, svg: str, description: str, room: tuple[int, int]) -> None:
+    """Add a drawing at its own size, or shrunk to fit `room`: a width and a height in EMU."""
+    width, height = (int(fromstring(svg).attrib[side]) * _PIXEL for side in ("width", "height"))
+    shown = round(width * min(1, room[0] / width, room[1] / height))
+    paragraph = document.add_paragraph()
+    paragraph.add_run().add_picture(io.BytesIO(_rasterise(svg, round(_PIXELS_PER_POINT * shown / Pt(1)))), width=shown)
+    package = document.part.package
+    part = Part(package.next_partname("/word/media/figure%d.svg"), "image/svg+xml", svg.encode(), package)
+    relation = document.part.relate_to(part, RELATIONSHIP_TYPE.IMAGE)
+    document.element.xpath("//a:blip")[-1].append(parse_xml(_SVG_EXTENSION % relation))
+    document.element.xpath("//wp:docPr")[-1].set("descr", description)
+
+
+@lru_cache(maxsize=32)  # a page offers the document each time that it is rendered
+def _rasterise(svg: str, width: int) -> bytes:
+    return bytes(svg_to_bytes(svg_string=svg, width=max(width, 1), style_sheet=_FONTS))
