@@ -9,7 +9,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from fedbucket.commands.brief import echo_lines, format_command
+from fedbucket.commands.brief import echo_lines, format_command, format_notices, wrap
 from fedbucket.commands.results import describe_privacy, relative_path
 from fedbucket.commands.terminal import FILE, plain_errors
 from fedbucket.exchange.settings.cohort import Baseline
@@ -35,6 +35,7 @@ from fedbucket.wording import count
 @click.option("--by", metavar="COLUMN", help="Divide the baseline table by this category. Implies --means.")
 @click.option("--per-site", is_flag=True, help="Also give each site's own figures, without secure aggregation.")
 @click.option("--counts", "only_counts", is_flag=True, help="Only count the eligible rows or persons, in one round.")
+@click.option("--forecast", "only_forecast", is_flag=True, help="Only print the expected margins, and charge nothing.")
 def command(
     federation: Path | None,
     epsilon: float,
@@ -46,6 +47,7 @@ def command(
     by: str | None = None,
     per_site: bool = False,
     only_counts: bool = False,
+    only_forecast: bool = False,
 ) -> None:
     """Compute histograms, ranges and a baseline table.
 
@@ -62,13 +64,23 @@ def command(
         )
     if only_counts and (means or by):
         raise click.UsageError("--counts takes neither --means nor --by")
+    if only_forecast and (parent or only_counts or as_json):
+        raise click.UsageError("--forecast takes none of --parent, --counts and --json")
     if only_counts and click.get_current_context().get_parameter_source("epsilon") is ParameterSource.DEFAULT:
         epsilon = COUNTS_EPSILON
     baseline = Baseline(by=by or None) if means or by else None
     with plain_errors("tables"):
-        from fedbucket.local.statistics import describe, describe_published
+        from fedbucket.local.statistics import describe, describe_published, forecast
         from fedbucket.runs.lookup import parent_bucket
 
+        if federation is not None and not only_counts:
+            expected = forecast(federation, epsilon, baseline, per_site)
+            lines = [*(wrap(expected.precision) if expected.precision else ()), *format_notices(expected.notices)]
+            if only_forecast:
+                echo_lines(lines or ["Without differential privacy, the figures are exact."])
+                return
+            for line in () if as_json else lines:
+                click.echo(line, err=True)
         if federation is not None:
             show = None if as_json else sys.stderr
             found = describe(federation, epsilon, out, show, baseline, per_site=per_site, only_counts=only_counts)

@@ -19,8 +19,9 @@ from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.statistics.estimates import Counting, agreed, count_error, counting
 from fedbucket.learners.statistics.published import read_statistics
+from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import State
-from fedbucket.learners.sums.plans import sum_kind_of
+from fedbucket.learners.sums.plans import forecast_study, sum_kind_of
 from fedbucket.local.delivery import Queue
 from fedbucket.local.federation import LocalFederation
 from fedbucket.local.pool import Pool
@@ -118,8 +119,7 @@ def describe(
         baseline, per_site, only_counts: as in `counting`.
     """
     folder = read_folder(federation)
-    if baseline is not None and baseline.by and folder.settings.table is not None:
-        baseline = baseline.model_copy(update={"by": match_name(baseline.by, folder.settings.table.columns)})
+    baseline = _match_groups(baseline, folder.settings)
     home = (out or Path("runs") / folder.settings.name).resolve()
     study = counting(folder.settings, epsilon, baseline, method=1)
     has_started = study.guarantee is not None and (home / study.settings.name).exists()  # then it keeps its method
@@ -139,6 +139,18 @@ def describe(
     if table != study.table:
         federation.write_text(replaced(federation.read_text(encoding="utf-8"), table), encoding="utf-8")
     return Statistics(result, recorded, page, run.path)
+
+
+def forecast(federation: Path, epsilon: float, baseline: Baseline | None, per_site: bool) -> Forecast:
+    """Return the margins that `describe` would give. No rows are read, and nothing is charged."""
+    settings = read_folder(federation).settings
+    return forecast_study(counting(settings, epsilon, _match_groups(baseline, settings), per_site=per_site).settings)
+
+
+def _match_groups(baseline: Baseline | None, settings: FederationSettings) -> Baseline | None:
+    if baseline is None or not baseline.by or settings.table is None:
+        return baseline
+    return baseline.model_copy(update={"by": match_name(baseline.by, settings.table.columns)})
 
 
 def describe_published(parent: Store, federation: str, out: Path) -> Statistics:

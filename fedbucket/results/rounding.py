@@ -111,10 +111,11 @@ def format_share(estimate: Estimate, interval_name: str = "", sign: bool = True)
     return _bracket(format_percent(estimate.value, decimals, sign), next(ends), next(ends), interval_name)
 
 
-def format_count(count: Estimate, with_margin: bool = False) -> str:
+def format_count(count: Estimate, with_margin: bool = False, most: float = math.inf) -> str:
     """Return a count. A noised one is rounded to its margin's digit, or is a range if its interval includes 0.
 
-    An exact count from 1 to 4 is marked as unsafe to publish.
+    An exact count from 1 to 4 is marked as unsafe to publish. `most` is the printed size of the count's group, which
+    rounding does not exceed.
     """
     margin = round_margin(margin_of(count))
     if not margin:
@@ -122,10 +123,32 @@ def format_count(count: Estimate, with_margin: bool = False) -> str:
         return f"{whole:,}{UNSAFE}" if 1 <= whole <= LARGEST_UNSAFE else f"{whole:,}"
     margin = max(margin, 1.0)
     low, high = count.ends
-    if low < 0.5 or round(count.value, decimals_for(margin)) < margin:
-        return f"0 to {math.ceil(high):,}"
-    text = format_number(count.value, decimals_for(margin))
+    if low < 0.5 or (with_margin and round_count(count) < margin):
+        return f"{max(math.floor(low), 0):,} to {math.ceil(min(high, most)):,}"
+    text = format_number(min(round_count(count), most), 0)
     return f"{text}{SPACE}±{SPACE}{format_margin(margin)}" if with_margin else text
+
+
+def round_count(count: Estimate) -> float:
+    """Return a count rounded to its margin's digit, but with at least two significant digits."""
+    margin = max(round_margin(margin_of(count)), 1.0)
+    return round(count.value, min(max(decimals_for(margin), decimals_for(count.value, 2)), 0))
+
+
+def format_by_margin(estimate: Estimate) -> str:
+    """Return a mean or a quartile with at least two significant digits, within a quarter of its margin.
+
+    Example:
+        format_by_margin(between(54.3, 42.0, 60.0)) == "54"
+    """
+    value, margin = estimate.value, margin_of(estimate)
+    if not margin or abs(value) < margin / 1000:
+        return format_significant(0.0 if margin else value, 4)
+    by_margin = min(decimals_for(round_margin(margin)), max(decimals_for(value, 4), 0))
+    decimals = max(by_margin, decimals_for(value, 2))
+    while abs(round(value, decimals) - value) > margin / 4 and decimals < decimals_for(value, 12):
+        decimals += 1
+    return format_number(value, decimals)
 
 
 def describe_count(count: Estimate, nouns: str) -> str:

@@ -8,17 +8,26 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
+from functools import cached_property
+from itertools import chain
 from typing import Any
 
 import numpy as np
 
 from fedbucket.exchange.settings import Category, Date
 from fedbucket.learners.statistics.baseline_cells import describe_counting
+from fedbucket.learners.statistics.consistency import (
+    Count,
+    estimate_count,
+    find_threshold,
+    reconcile_counts,
+    reconcile_sizes,
+)
 from fedbucket.learners.statistics.counter import Histograms
 from fedbucket.learners.statistics.estimates import Counting
-from fedbucket.learners.statistics.summaries import Figure, NumberSummary, count_rows, is_clear
+from fedbucket.learners.statistics.summaries import Figure, NumberSummary, count_rows
 from fedbucket.learners.sums.learner import State
-from fedbucket.results.intervals import Estimate, around, estimate_ratio
+from fedbucket.results.intervals import Estimate
 
 _QUARTILES = {"lower quartile": 0.25, "median": 0.5, "upper quartile": 0.75}
 
@@ -31,7 +40,7 @@ class _Group:
     numbers: dict[str, NumberSummary]
     noise: float
 
-    @property
+    @cached_property
     def size(self) -> Estimate:
         return count_rows([counts for _, counts in self.histograms.values()], self.noise)
 
@@ -46,22 +55,30 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
         sites: their states, for a table whose groups are those of each site. The total decides which levels are named.
     """
     table, everybody = study.table, study.learner.histograms(state)
-    groups = _read_groups(study, state, everybody) if sites is None else {}
-    for site, own_state in (sites or {}).items():
-        own_groups = _read_groups(study, own_state, everybody).items()
-        groups |= {site if name == "all" else f"{site}, {name}": group for name, group in own_groups}
+    parts = [_read_groups(study, each, everybody) for each in ([state] if sites is None else sites.values())]
+    names = list(parts[0])
+    if sites is not None:
+        names = [site if name == "all" else f"{site}, {name}" for site in sites for name in names]
     own = study.learner.study.table
     by = own.baseline.by if own.baseline else None
-    sets = list(groups.values())
-    sizes = [each.size for each in sets]
-    lines = [_line("", "count", [size.within(0) for size in sizes])]
+    levels = {
+        name: _level_bins(study, name, everybody) if isinstance(column, Category) else {"": [-1]}
+        for name, column in table.columns.items()
+    }
+    threshold = find_threshold(len(names) * sum(map(len, levels.values())))
+    residual = _find_residual(study, by, levels[by]) if by else None
+    sets = [list(part.values()) for part in parts]
+    sizes = [reconcile_sizes([group.size for group in groups], residual, threshold) for groups in sets]
+    lines = [_line("", "count", list(chain(*sizes)))]
     for name, column in table.columns.items():
         if not isinstance(column, Category):
-            lines += _describe_numbers(name, isinstance(column, Date), sets)
-            lines.append(_describe_count(name, "missing", "", [-1], sets, sizes))
-        elif name != by:
-            for level, bins in _level_bins(study, name, everybody).items():
-                lines.append(_describe_count(name, "count", level, bins, sets, sizes))
+            lines += _describe_numbers(name, isinstance(column, Date), list(chain(*sets)))
+        if name != by:
+            counts = [
+                _count_levels(study, name, levels[name], *each, threshold) for each in zip(sets, sizes, strict=True)
+            ]
+            for place, level in enumerate(levels[name]):
+                lines.append(_describe_count(name, level, [count for part in counts for count in part[place]]))
     return {
         "by": by,
         "unit": "persons" if study.settings.protects_persons else "rows",
@@ -69,7 +86,8 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
         "measured_means": own.baseline is not None or study.is_exact,
         "exact": study.is_exact,
         "all_rows": not own.holds_out_rows,
-        "groups": list(groups),
+        "consistent": True,
+        "groups": names,
         "lines": lines,
     }
 
@@ -102,15 +120,37 @@ def _level_bins(study: Counting, name: str, everybody: Histograms) -> dict[str, 
     return bins | ({rest: others} if others else {})
 
 
-def _describe_count(
-    name: str, statistic: str, level: str, bins: list[int], groups: list[_Group], sizes: list[Estimate]
-) -> dict[str, Any]:
-    counts = [around(float(each.histograms[name][1][bins].sum()), each.noise * len(bins) ** 0.5) for each in groups]
-    line = _line(name, statistic, [count.within(0) for count in counts], level=level)
-    for cell, count, size in zip(line["cells"], counts, sizes, strict=True):
-        both, variances = np.array([count.value, size.value]), np.square([count.error, size.error])
-        if is_clear(size) and (share := estimate_ratio(np.array([1.0, 0]), np.array([0.0, 1]), both, variances)):
-            cell |= _share_fields("share", share.within(0, 1))
+def _find_residual(study: Counting, name: str, levels: Mapping[str, list[int]]) -> int | None:
+    """Return the place of the line for unlisted texts, unless it also holds levels that are too rare to be named."""
+    column = study.table.columns[name]
+    assert isinstance(column, Category), "only a category has levels"
+    return next((place for place, bins in enumerate(levels.values()) if bins == [len(column.levels)]), None)
+
+
+def _count_levels(
+    study: Counting,
+    name: str,
+    levels: Mapping[str, list[int]],
+    groups: list[_Group],
+    sizes: list[Estimate],
+    threshold: float,
+) -> list[list[Count]]:
+    """Return a column's consistent counts by level and group. A number has two levels: missing, and all others."""
+    bins = list(levels.values())
+    if isinstance(study.table.columns[name], Category):
+        residual = _find_residual(study, name, levels)
+    else:
+        residual = 0
+        bins.append(list(range(len(groups[0].histograms[name][1]) - 1)))
+    counts = [[estimate_count(each.histograms[name][1], own, each.noise, each.size) for each in groups] for own in bins]
+    return reconcile_counts(counts, sizes, residual, threshold)
+
+
+def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str, Any]:
+    line = _line(name, "count" if level else "missing", [count.rows for count in counts], level=level)
+    for cell, count in zip(line["cells"], counts, strict=True):
+        if count.share is not None:
+            cell |= _share_fields("share", count.share if count.share.error else count.share.within(0, 1))
     return line
 
 

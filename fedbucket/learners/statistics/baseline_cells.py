@@ -89,13 +89,14 @@ class Line(Document):
 
 
 class Baseline(Document):
-    """The table. Its first line has the size of each group."""
+    """The table. Its first line has the size of each group. Counts are `consistent` from 0.4.0 on."""
 
     by: str | None
     unit: str
     counting: str | None = None
     measured_means: bool
     exact: bool = False
+    consistent: bool = False
     all_rows: bool
     groups: tuple[str, ...]
     lines: tuple[Line, ...]
@@ -119,13 +120,17 @@ class Baseline(Document):
                 rows.append([line.column, line.statistic, line.level, group, *rounded, remark])
         return DataTable(name, ["column", "statistic", "level", "group", *_FIRST, "bin_width", *_LAST, "note"], rows)
 
+    def has_rows(self, count: Estimate | None) -> bool:
+        """Return whether a line or a group of missing or unlisted values is shown for this count."""
+        return count is not None and (count.value if self.consistent else count.ends[0]) >= 0.5
+
     def without_empty_groups(self) -> "Baseline":
         """Return the table without the groups that have no rows, and without a residual group that may have none."""
         sizes = [cell.estimate for cell in self.lines[0].cells]
         kept = [
             place
             for place, (group, size) in enumerate(zip(self.groups, sizes, strict=True))
-            if not place or size is None or size.ends[0 if group.endswith(UNNAMED) else 1] >= 0.5
+            if not place or size is None or (self.has_rows(size) if group.endswith(UNNAMED) else size.ends[1] >= 0.5)
         ]
 
         def select(items: tuple[Any, ...]) -> tuple[Any, ...]:

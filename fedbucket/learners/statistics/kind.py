@@ -7,8 +7,10 @@ from fedbucket.exchange.settings import Category
 from fedbucket.exchange.stores import Store
 from fedbucket.learners.kind import Description
 from fedbucket.learners.statistics.counts import ALL_SITES, CountsLearner, describe_counts, read_count, read_persons
+from fedbucket.learners.statistics.forecast import forecast_margins
 from fedbucket.learners.statistics.methods import choose_learner
 from fedbucket.learners.statistics.presentation import present_counts, present_statistics
+from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import Study, SumLearner
 from fedbucket.learners.sums.min_rows import SplitBy, list_numbers
 from fedbucket.learners.sums.per_site import read_sites
@@ -35,6 +37,9 @@ class StatisticsKind(ReportKind):
             return Description(model, (revealed,), self.per_site_notices)
         model = f"Descriptive statistics (histograms{' and means' if baseline else ''}{groups})"
         return Description(model, (), self.per_site_notices)
+
+    def forecast(self, event_rate: float | None = None) -> Forecast:
+        return forecast_margins(self.settings)
 
     def list_splits(self) -> list[SplitBy]:
         by = self.table.baseline.by if self.table.baseline else None

@@ -3,14 +3,18 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+import numpy as np
+
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.statistics.baseline_cells import FOUR_FIFTHS, Baseline, describe_counting, format_end
+from fedbucket.learners.statistics.consistency import project_counts
 from fedbucket.learners.statistics.counts import ALL_SITES
+from fedbucket.learners.statistics.differences import list_data
 from fedbucket.learners.statistics.table_one import TableOne
 from fedbucket.results.exhibits import Axis, Exhibit, Mark, Row, Table
-from fedbucket.results.intervals import Estimate, around
+from fedbucket.results.intervals import Estimate, around, between
 from fedbucket.results.names import Names, name_level
 from fedbucket.results.rounding import (
     NOT_GIVEN,
@@ -83,9 +87,12 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
         answer=_answer(overall),
         notices=(*_list_warnings(statistics, shown, names), *(Notice("counting", note) for note in counting)),
         exhibits=tuple(exhibits),
-        details=(*cells, *_list_histograms(statistics, names, counting)),
+        details=(*cells, *_list_histograms(statistics, baselines["baseline"], names, counting)),
         methods=tuple(_describe_methods(overall)),
-        data=tuple(baseline.to_data(name, describe_counting(settings)) for name, baseline in baselines.items()),
+        data=(
+            *(baseline.to_data(name, describe_counting(settings)) for name, baseline in baselines.items()),
+            *list_data(overall.differences),
+        ),
         last_stage="Described",
     )
 
@@ -152,6 +159,10 @@ def _describe_methods(table: TableOne) -> Iterator[str]:
     if not baseline.exact and any(line.statistic == "mean" for line in baseline.lines):
         yield f"{'Quartiles' if baseline.measured_means else 'Means and quartiles'} were estimated from histograms."
     yield from _describe_margins(names.settings, "All figures")
+    if names.settings.guarantee is not None and baseline.consistent:
+        yield "Counts were adjusted by least squares, so that they add up and none is negative."
+    if table.differences:
+        yield "The groups were compared by standardised mean differences."
     yield "No tests were made."
 
 
@@ -175,13 +186,31 @@ def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Na
     return Table("eligible", f"Eligible {names.nouns}", head, tuple(rows), notes, axis)
 
 
-def _list_histograms(statistics: Mapping[str, Any], names: Names, counting: tuple[str, ...]) -> Iterator[Table]:
+def _list_bins(name: str, column: Mapping[str, Any], baseline: Baseline, error: float) -> dict[str, Estimate]:
+    """Return a column's counts by bin, consistent with the baseline table."""
+    total, *groups = (cell.estimate or around(0.0, 0.0) for cell in baseline.lines[0].cells)
+    if error and name == baseline.by:
+        return {group.removeprefix(f"{name}: "): size for group, size in zip(baseline.groups[1:], groups, strict=True)}
+    if error and column["kind"] == "category":
+        return {line.level: line.cells[0].estimate or total for line in baseline.lines if line.column == name}
+    raw, bins = np.array(list(column["counts"].values())), {}
+    for label, value in zip(
+        column["counts"], (project_counts(raw, total.value) if error else raw).tolist(), strict=True
+    ):
+        low, high = column.get("count_intervals", {}).get(label) or around(value, error).within(0).ends
+        bins[label] = between(value, min(low, value), max(high, value))
+    return bins
+
+
+def _list_histograms(
+    statistics: Mapping[str, Any], baseline: Baseline, names: Names, counting: tuple[str, ...]
+) -> Iterator[Table]:
     error = statistics["error"]
     for place, (name, column) in enumerate(statistics["columns"].items(), start=1):
-        rows, counts = [], column["counts"]
-        for label, value in counts.items():
+        rows, counts = [], _list_bins(name, column, baseline, error)
+        for label, counted in counts.items():
+            value, (low, high) = counted.value, counted.ends
             if len(counts) < _MOST_BINS or value > 2 * error:
-                low, high = column.get("count_intervals", {}).get(label) or around(value, error).within(0).ends
                 interval = (f"{low:,.0f} to {high:,.0f}",) if error else ()
                 shown = f"{max(round(value), 0):,}" if error else format_count(around(value, 0.0))
                 rows.append(Row(name_level(label), (shown, *interval), Mark(max(value, 0.0), low, high)))

@@ -1,21 +1,25 @@
 """A baseline table as a journal prints it ("Table 1"), and its figure."""
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
 from fedbucket.learners.statistics.baseline_cells import UNNAMED, Baseline, Cell, Line, describe_counting
+from fedbucket.learners.statistics.differences import Differences, find_compared_groups, standardise_differences
 from fedbucket.results.exhibits import Axis, DotPlot, Figure, Mark, Row, Table
+from fedbucket.results.intervals import Estimate
 from fedbucket.results.names import Names
 from fedbucket.results.rounding import (
     NOT_GIVEN,
     decimals_for,
+    format_by_margin,
     format_count,
     format_margin,
     format_number,
     format_percent,
     margin_of,
-    round_margin,
+    round_count,
 )
 from fedbucket.wording import SPACE
 
@@ -50,13 +54,18 @@ class TableOne:
 
     @cached_property
     def columns(self) -> dict[str, list[Line]]:
-        """The lines of each column. A line for missing or other values needs a count that is clearly above 0."""
+        """The lines of each column. A line for missing or other values needs a count above 0."""
         columns: dict[str, list[Line]] = {}
         for line in self.baseline.lines[1:]:
             is_residual = line.statistic == "missing" or line.level in (*UNNAMED, "(missing)")
-            if not is_residual or any(cell.estimate and cell.estimate.ends[0] >= 0.5 for cell in line.cells):
+            if not is_residual or any(self.baseline.has_rows(cell.estimate) for cell in line.cells):
                 columns.setdefault(line.column, []).append(line)
         return columns
+
+    @cached_property
+    def differences(self) -> Differences:
+        """The standardised differences, if the table has two exact groups."""
+        return standardise_differences(self.baseline)
 
     def name_group(self, group: str) -> str:
         """Return the heading of a group, with the label of the column that divides the rows."""
@@ -73,6 +82,8 @@ class TableOne:
             head.append(
                 f"{self.name_group(group)}\nn {sign} {format_count(size.estimate) if size.estimate else NOT_GIVEN}"
             )
+        if self.differences:
+            head.append("SMD")
         rows = [row for column, lines in self.columns.items() for row in self._list_rows(column, lines)]
         notes = (*self.counting_notes, *self._list_notes())
         return Table(name, caption, (*head, "Noise*") if self.is_noised else tuple(head), tuple(rows), notes)
@@ -129,9 +140,9 @@ class TableOne:
 
     def _count_row(self, label: str, full_label: str, line: Line) -> Row:
         cells = []
-        for cell in line.cells:
-            count = format_count(cell.estimate) if cell.estimate else NOT_GIVEN
-            cells.append(count if cell.share is None else f"{count} ({format_percent(cell.share, sign=False)})")
+        for cell, size in zip(line.cells, self.baseline.lines[0].cells, strict=True):
+            cells.append(_format_level(cell, size.estimate))
+        cells += self._format_difference(line)
         if self.is_noised:
             margins = [100 * margin_of(cell.share_estimate) for cell in line.cells if cell.share_estimate]
             cells.append(f"±{format_margin(max(margins))} points" if margins else NOT_GIVEN)
@@ -151,7 +162,7 @@ class TableOne:
     def _median_row(self, column: str, quartiles: Sequence[Line], deviations: Line | None) -> Row:
         decimals = self._choose_decimals(quartiles, deviations)
         values = [cell.value for line in quartiles for cell in line.cells if isinstance(cell.value, float)]
-        if not self.is_noised and all(round(value, decimals) == round(value) for value in values):
+        if decimals is not None and all(round(value, decimals) == round(value) for value in values):
             decimals = min(decimals, 0)
         cells = []
         for group in zip(*(line.cells for line in quartiles), strict=True):
@@ -165,14 +176,23 @@ class TableOne:
             unit = "days" if is_date else self.names.unit(column) or ""
             has_figures = any(cell.value is not None for line in lines for cell in line.cells)
             cells = [*cells, f"±{format_margin(_widest_margin(lines))} {unit}".strip() if has_figures else NOT_GIVEN]
+        cells = [*cells, *self._format_difference(lines[0])]
         full_label = f"{self.names.with_unit(column)}: {label[0].lower()}{label[1:]}"
         return Row(label, tuple(cells), is_indented=True, full_label=full_label)
 
-    def _choose_decimals(self, lines: Sequence[Line], deviations: Line | None) -> int:
-        """Return the digit of the widest margin or, in an exact table, the second digit of the standard deviation."""
+    def _format_difference(self, line: Line) -> list[str]:
+        if not self.differences:
+            return []
+        if line.statistic in _QUARTILES:
+            return [""]
+        difference = self.differences[line.column, line.statistic, line.level]
+        return [NOT_GIVEN if difference is None else format_number(difference, 2)]
+
+    def _choose_decimals(self, lines: Sequence[Line], deviations: Line | None) -> int | None:
+        """Return the second digit of the standard deviation; None if each figure has a margin of its own."""
         largest = max((abs(cell.estimate.value) for line in lines for cell in line.cells if cell.estimate), default=1.0)
         if self.is_noised:
-            return min(decimals_for(round_margin(_widest_margin(lines))), max(decimals_for(largest, 4), 0))
+            return None
         spreads = [cell.value for cell in deviations.cells if isinstance(cell.value, float)] if deviations else []
         spread = min(filter(None, spreads), default=0.0)
         if not spread:
@@ -181,12 +201,19 @@ class TableOne:
 
     def _list_notes(self) -> tuple[str, ...]:
         if not self.is_noised:
-            return ("The figures are exact. IQR, interquartile range; SD, standard deviation.",)
+            notes = ["The figures are exact. IQR, interquartile range; SD, standard deviation."]
+            if self.differences:
+                first, second = (
+                    self.name_group(self.baseline.groups[place]) for place in find_compared_groups(self.baseline)
+                )
+                notes.append(f"SMD, standardised mean difference: “{second}” less “{first}”.")
+            return tuple(notes)
+        adding = "add up before rounding" if self.baseline.consistent else "need not add up"
         notes = [
             f"* The row's widest 95{SPACE}% margin, in its unit or in percentage points. It covers privacy noise and "
             f"binning only: it is neither sampling error nor the spread between {self.names.nouns}.",
-            "Counts need not add up, and missing or other values are listed where they clearly occur. IQR, "
-            "interquartile range. Standard deviations were not measured.",
+            f"Counts {adding}. A range from 0 means that there may be nobody. Missing or other values are listed where "
+            "they stand out of the noise. IQR, interquartile range. Standard deviations were not measured.",
         ]
         if not self.baseline.measured_means:
             notes.append("Means are estimated from bins: `statistics --means` measures them more precisely.")
@@ -197,10 +224,28 @@ def _widest_margin(lines: Sequence[Line]) -> float:
     return max((margin_of(cell.estimate) for line in lines for cell in line.cells if cell.estimate), default=0.0)
 
 
-def _format_cell(cell: Cell, decimals: int) -> str:
-    if cell.value is None:
+def _format_level(cell: Cell, size: Estimate | None) -> str:
+    count, share = cell.estimate, cell.share_estimate
+    if count is None:
         return NOT_GIVEN
-    return cell.value if isinstance(cell.value, str) else format_number(cell.value, decimals)
+    most = math.inf
+    if size is not None:
+        most = round_count(size) if size.ends[0] >= 0.5 else size.ends[1]
+    text = format_count(count, most=most)
+    if share is None:
+        return text
+    if count.error and count.ends[0] < 0.5:
+        return f"{text} (0 to {math.ceil(100 * share.ends[1])})"
+    return f"{text} ({format_percent(share.value, sign=False)})"
+
+
+def _format_cell(cell: Cell, decimals: int | None) -> str:
+    estimate = cell.estimate
+    if estimate is None:
+        return NOT_GIVEN
+    if isinstance(cell.value, str):
+        return cell.value
+    return format_by_margin(estimate) if decimals is None else format_number(estimate.value, decimals)
 
 
 def _mark_share(cell: Cell) -> Mark | None:

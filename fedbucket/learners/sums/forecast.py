@@ -9,7 +9,7 @@ class Forecast(NamedTuple):
     """Plain text, without command-line flags. An event rate in it is for the person at hand, and enters no settings.
 
     Attributes:
-        precision: a sentence on the width of the intervals beside an exact study's; None if there is none.
+        precision: a sentence on the expected width of the intervals or margins; None if there is none.
         notices: why the study may not give its answer.
     """
 

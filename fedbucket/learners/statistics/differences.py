@@ -1,0 +1,49 @@
+"""Standardised differences between the two groups of an exact baseline table (Austin, 2009)."""
+
+import math
+
+from fedbucket.learners.statistics.baseline_cells import UNNAMED, Baseline
+from fedbucket.results.stored_tables import DataTable
+
+Differences = dict[tuple[str, str, str], float | None]
+"""By a line's column, statistic and level: the second group less the first; None if neither group varies."""
+
+
+def find_compared_groups(baseline: Baseline) -> list[int]:
+    """Return the places of the two named groups; none unless the table is exact, and has exactly two."""
+    if not baseline.exact or baseline.by is None or baseline.groups[0] != "all":
+        return []
+    places = [
+        place for place, name in enumerate(baseline.groups) if place and not name.endswith((*UNNAMED, "(missing)"))
+    ]
+    return places if len(places) == 2 else []
+
+
+def standardise_differences(baseline: Baseline) -> Differences:
+    """Return the difference of each mean and share, over the root of the mean of the two groups' variances."""
+    places = find_compared_groups(baseline)
+    deviations = {line.column: line for line in baseline.lines if line.statistic == "standard deviation"}
+    differences: Differences = {}
+    for line in baseline.lines[1:] if places else ():
+        cells = [line.cells[place] for place in places]
+        if line.statistic == "mean":
+            means = [cell.estimate.value for cell in cells if cell.estimate]
+            spreads = (deviations[line.column].cells[place].estimate for place in places)
+            variances = [spread.value**2 for spread in spreads if spread]
+        elif line.statistic in ("count", "missing"):
+            means = [cell.share for cell in cells if cell.share is not None]
+            variances = [share * (1 - share) if 1e-12 < share < 1 - 1e-12 else 0.0 for share in means]
+        else:
+            continue
+        is_defined = len(variances) == 2 and sum(variances) > 0
+        difference = (means[1] - means[0]) / math.sqrt(sum(variances) / 2) if is_defined else None
+        differences[line.column, line.statistic, line.level] = difference
+    return differences
+
+
+def list_data(differences: Differences) -> list[DataTable]:
+    """Return the differences with every digit, if there are any."""
+    columns = ["column", "statistic", "level", "difference"]
+    if not differences:
+        return []
+    return [DataTable("standardised-differences", columns, [[*line, value] for line, value in differences.items()])]

@@ -1,0 +1,58 @@
+"""How wide the margins of a private baseline table will be, from its settings alone."""
+
+import math
+from collections.abc import Iterator
+
+from fedbucket.exchange.notices import Notice
+from fedbucket.exchange.settings import FederationSettings, Table
+from fedbucket.learners.statistics.methods import choose_learner
+from fedbucket.learners.sums.forecast import Forecast
+from fedbucket.learners.sums.learner import study_of
+from fedbucket.results.intervals import Z
+from fedbucket.results.rounding import format_margin
+
+_WIDE = 10.0  # percentage points
+_SMALL_GROUP = 0.1  # share of the rows. The groups' sizes are not known beforehand
+
+
+def forecast_margins(settings: FederationSettings) -> Forecast:
+    """Return the expected margins of the percentages, as a warning if they are wide."""
+    study = study_of(settings)
+    if not study.noise_sd:
+        return Forecast()
+    table, learner = study.table, choose_learner(study)
+    margin = Z * learner.count_scale * study.noise_at(learner.plan[-1].share)  # of a count over all groups
+    points = {"overall": 100 * margin / study.rows}
+    by, per_group = table.baseline.by if table.baseline else None, 1.0
+    if by is not None:
+        per_group = len(table.included_levels(by)) / math.sqrt(len(learner.groups))
+        points["in groups of equal size"] = points["overall"] * per_group
+    if table.per_site:
+        smallest = min(entry.examples for entry in settings.client)
+        points["at the smallest site"] = 100 * per_group * margin / math.sqrt(len(settings.client)) / smallest
+    is_wide = max(points.values()) > _WIDE
+    if by is not None:
+        small = points["overall"] / math.sqrt(len(learner.groups)) / _SMALL_GROUP
+        points["in a group with a tenth of the rows"] = small
+        is_wide |= small > 2 * _WIDE
+    margins = ", ".join(f"±{format_margin(min(value, 100))} {where}" for where, value in points.items())
+    criteria = ", and more if the criteria leave fewer rows than declared" if table.include else ""
+    sentence = f"Expect margins, in percentage points, of about {margins}{criteria}."
+    if not is_wide:
+        return Forecast(sentence)
+    remedy = f"What would narrow them: {'; '.join(_list_remedies(settings, table))}."
+    return Forecast(notices=(Notice("excess-noise", sentence, remedy=remedy),))
+
+
+def _list_remedies(settings: FederationSettings, table: Table) -> Iterator[str]:
+    yield "twice the ε nearly halves them"
+    if len(table.columns) > 3:
+        yield f"fewer than {len(table.columns)} columns"
+    if table.range_rounds:
+        yield "an agreed range for every number"
+    if table.per_site:
+        yield "no results per site"
+    elif len(settings.client) > 2 and settings.secure_aggregation is None:
+        yield "secure aggregation"
+    if table.baseline is not None and table.baseline.by:
+        yield "no groups"
