@@ -70,6 +70,7 @@ DISTRIBUTIONS = {
     "mlflow": "mlflow-skinny",
     "PIL": "pillow",
     "docx": "python-docx",
+    "resvg_py": "resvg-py",
     "sklearn": "scikit-learn",
     "markupsafe": "jinja2",
     "werkzeug": "flask",
@@ -359,7 +360,7 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.exchange.signatures",
     ),
     "report": ("fedbucket.report", "fedbucket.runs.export"),
-    "docx": ("fedbucket.report.word",),
+    "docx": ("fedbucket.report.word", "fedbucket.report.word_figures"),
     "parquet": ("fedbucket.tables.parquet", "fedbucket.tables.arrow"),
     "sql": (
         "fedbucket.extraction.columns",

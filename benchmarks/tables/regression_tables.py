@@ -138,7 +138,8 @@ def load_model(model: RealModel, folder: Path) -> tuple[Table, list[Columns]]:
     else:
         units = frame[model.person].factorize()[0] if model.person else np.arange(len(frame))
         places = np.random.default_rng(0).integers(model.sites, size=len(frame))[units]
-    request = replace(model.request, site_effects=bool(model.request.site_effects), chooses_references=False)
+    has_site_effects = bool(model.request.site_effects)  # other models keep each category's first level as reference
+    request = replace(model.request, site_effects=has_site_effects, chooses_references=has_site_effects)
     names = [model.target, model.person, request.time, request.event, request.exposure, *request.inputs]
     frame = frame[[name.removeprefix("log(").removesuffix(")") for name in names if name]]
     files = {f"site-{index}": folder / f"site-{index}.csv" for index in range(len(set(places)))}

@@ -53,7 +53,7 @@ def command(
 ) -> None:
     """Export results for a paper or a tracker, or the model.
 
-    RUN is a run folder, its name under runs/, or a client.toml. `--to docx` writes the answer, the tables and the
+    RUN is a run folder, its name under runs/, or a client.toml. `--to docx` writes the answer, tables, figures and
     methods for Word, and --out may then be a .docx file. `--to svg` writes the figures.
 
     `--to csv`, `json`, `tensorboard` and `mlflow` have the settings, all metrics with every digit, each client's spent

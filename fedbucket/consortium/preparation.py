@@ -168,6 +168,7 @@ def _list_file_notices(settings: FederationSettings, proposal: Proposal) -> Iter
             "With this model ε protects one row only.",
             remedy="The default model protects a person.",
         )
+    yield from proposal.notices
     for client in proposal.without_rows:
         yield Notice(
             "no-usable-rows",

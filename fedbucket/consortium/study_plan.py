@@ -109,7 +109,20 @@ def plan_first_study(
         masked_quorums = list(range(least, asked + 1))
     is_required = request.masked or (is_chosen and request.masked is None)
     plan = _choose(content, source, masked_quorums if request.masked is not False else [], open_quorums, is_required)
-    return _noting_dropped_masks(plan) if is_optional and request.masked is None else plan
+    if is_optional and request.masked is None:
+        plan = _noting_dropped_masks(plan)
+    return _drop_unaffordable(plan, content, request)
+
+
+def _drop_unaffordable(plan: StudyPlan, content: Mapping[str, Any], request: StudyRequest) -> StudyPlan:
+    """Return the plan without a default of its kind that its roster and budget cannot afford."""
+    kind = request_named(_find_sum_model(content))
+    fallback = kind.drop_unaffordable(plan.settings, content.get("table", {}), request.event_rate)
+    if fallback is None:
+        return plan
+    table, notice = fallback
+    changed = json.loads(plan.settings.to_bytes()) | {"table": table.model_dump(mode="json")}
+    return StudyPlan(validate(FederationSettings, changed, plan.settings.name), plan.notes, (*plan.notices, notice))
 
 
 def _noting_dropped_masks(plan: StudyPlan) -> StudyPlan:
@@ -155,7 +168,8 @@ def plan_next_study(
     is_asked_for = any(name.startswith("secure_aggregation") for name in request.changes)
     is_required = request.masked or (is_asked_for and request.masked is None)
     is_tried = is_required or (was_masked and request.masked is None)
-    return _choose(content, source, masked_quorums if is_tried else [], open_quorums, is_required)
+    plan = _choose(content, source, masked_quorums if is_tried else [], open_quorums, is_required)
+    return _drop_unaffordable(plan, content, request)
 
 
 def _roster(members: Members, request: StudyRequest) -> dict[str, dict[str, Any]]:

@@ -20,8 +20,8 @@ from fedbucket.learners.proposals.defaults import DEADLINE, can_mask, choose_eps
 from fedbucket.learners.proposals.labels import add_labels, describe_changed_units
 from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.proposals.request import ModelRequest, Scope
-from fedbucket.learners.sums.kind import SumKind
 from fedbucket.scaffold import fill
+from fedbucket.scaffold.left_out import note_left_out_rows
 from fedbucket.scaffold.protection import (
     DEFAULT_EPSILON,
     format_client,
@@ -32,7 +32,6 @@ from fedbucket.scaffold.protection import (
 )
 from fedbucket.scaffold.section import section
 from fedbucket.tables.checking import Checked, check
-from fedbucket.tables.columns import read_split
 from fedbucket.tables.file_section import format_declaration, toml_value
 from fedbucket.tables.fitness import list_losses
 from fedbucket.tables.image_folders import has_images
@@ -134,7 +133,7 @@ def draft_trial(
         proposal = _propose(sites, request, scope.matched_with(sites.names))
         sources = dict(zip(clients, sites.sources, strict=True))
         checked = {client: _check_site(client, source, proposal.table) for client, source in sources.items()}
-        without_rows = _find_sites_without_rows(sources, checked, proposal.table)
+        proposal = note_left_out_rows(proposal, sources, checked)
     model = proposal.table.model
     epsilon = (epsilon or choose_epsilon(model)) if scope.is_private else None
     unit = choose_unit(scope.is_private and bool(proposal.table.person), model)
@@ -143,7 +142,7 @@ def draft_trial(
     doubtful = dict(proposal.doubtful)
     for name, doubt in _describe_copies(checked, table).items():
         doubtful[name] = f"{doubtful[name]}. It also {doubt}" if name in doubtful else doubt
-    proposal = replace(proposal, table=table, without_rows=without_rows, doubtful=doubtful)
+    proposal = replace(proposal, table=table, doubtful=doubtful)
     is_masked = _choose_masks(masked, len(clients), table)
     private_keys, public_keys = generate_keys(list(clients)) if is_masked else ({}, {})
     rounds = request.count_rounds(table, scope.is_private)
@@ -153,6 +152,11 @@ def draft_trial(
         protection += format_masks(masked is None, fallback_quorum)
     federation = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
     settings = validate(FederationSettings, tomllib.loads(federation), str(path / "federation.toml"))
+    fallback = request.drop_unaffordable(settings, table.model_dump(), request.expect_event_rate(proposal))
+    if fallback is not None:
+        table, notice = fallback
+        proposal = replace(proposal, table=table, notices=(*proposal.notices, notice))
+        federation = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
     contents = {
         "federation.toml": federation,
         "local.toml": fill("table-additive-local.toml" if table.uses_sums else "table-local.toml"),
@@ -261,21 +265,6 @@ def _choose_template(table: Table) -> str:
     if table.entry.uses_all_rows:
         return "table-regression.toml"
     return "table-additive.toml" if table.uses_sums else "table.toml"
-
-
-def _find_sites_without_rows(sources: dict[str, Source], checked: dict[str, Checked], table: Table) -> list[str]:
-    """Return the clients that have no usable row; raises TaskError if all are such."""
-    kind = kind_named(table.model)
-    empty = [client for client, each in checked.items() if not each.trained]
-    if issubclass(kind, SumKind) and kind.needs_complete_rows and table.encoder is None:
-        rows = ((client, read_split(source, table).training) for client, source in sources.items())
-        empty = [client for client, own in rows if not kind.usable_rows(table, own)]
-    if len(empty) == len(sources):
-        included = " that meet the inclusion criteria" if table.include else ""
-        inputs = "all inputs and " if table.is_regression else ""
-        needed = f"{inputs}a value in {table.target!r}{included}"
-        raise TaskError(f"{', '.join(map(str, sources.values()))}: expected rows with {needed}, got none to train on")
-    return empty
 
 
 def _complete_declaration(source: Source, table: Table, accepted: Sequence[str]) -> FileFormat:

@@ -75,6 +75,6 @@ def find_obstacle(settings: FederationSettings, event_rate: float | None) -> Not
         return Notice("site-confounding", _UNADJUSTED, cause, "Choose fewer inputs.")
     if any(notice.code == "excess-noise" for notice in forecast_regression(settings, event_rate).notices):
         cause = "With an intercept per site, its intervals would probably be withheld."
-        remedy = "Choose fewer inputs or a larger ε, or ask for site effects explicitly."
+        remedy = 'Choose fewer inputs or a larger ε. If the study will have more rows, set site_effects = "auto".'
         return Notice("site-confounding", _UNADJUSTED, cause, remedy)
     return None
