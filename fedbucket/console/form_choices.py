@@ -10,7 +10,7 @@ from werkzeug.datastructures import MultiDict
 from fedbucket.console.study_source import Source
 from fedbucket.exchange.settings import Category, Table
 from fedbucket.exchange.settings.cohort import Criterion
-from fedbucket.exchange.settings.regression import source_column
+from fedbucket.exchange.settings.regression import AUTO, source_column
 from fedbucket.learners.proposals.defaults import choose_epsilon
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 
@@ -73,7 +73,7 @@ def fill_defaults(source: Source) -> MultiDict[str, str]:
     """Return the fields of a form that starts from the source's own outcome, inputs and criteria."""
     schema = source.schema
     places = {name: str(place) for place, name in enumerate(schema.columns)}
-    form = MultiDict({"kind": "count", "privacy": "suggested", "table": source.table_label, "site_effects": "yes"})
+    form = MultiDict({"kind": "count", "privacy": "suggested", "table": source.table_label, "site_effects": AUTO})
     form["target"] = places[schema.target]
     if len(schema.classes) == 2:
         form["event"] = f"{places[schema.target]}:{schema.classes.index(schema.positive_class)}"
@@ -87,7 +87,7 @@ def fill_defaults(source: Source) -> MultiDict[str, str]:
             form.update({"column": places[name], "condition": sign, "value": value})
     _fill_words(form, schema)
     if source.earlier is None and schema.is_regression:
-        _fill_terms(form, schema, places, (source.draft.get("privacy") or {}).get("mechanism") == "none")
+        _fill_terms(form, schema, places)
     if source.is_whole_study:
         _fill_choices(form, source, places)
     return form
@@ -102,7 +102,7 @@ def _fill_words(form: MultiDict[str, str], schema: Table) -> None:
             form[f"reference-{place}"] = str(column.levels.index(column.reference))
 
 
-def _fill_terms(form: MultiDict[str, str], schema: Table, places: Mapping[str, str], is_exact: bool) -> None:
+def _fill_terms(form: MultiDict[str, str], schema: Table, places: Mapping[str, str]) -> None:
     def locate(term: str) -> str:
         return places[source_column(term, schema.columns)]
 
@@ -112,9 +112,10 @@ def _fill_terms(form: MultiDict[str, str], schema: Table, places: Mapping[str, s
         form.update({"first": locate(first), "second": locate(second)})
     if section.main_input:
         form["main"] = locate(section.main_input)
-    is_stratified = schema.survival is not None and is_exact
-    if not section.site_effects and not is_stratified:
+    if not section.site_effects:
         del form["site_effects"]
+    elif section.site_effects != AUTO:
+        form["site_effects"] = "yes"
     if schema.survival is not None and schema.survival.horizon:
         form["horizon"] = f"{schema.survival.horizon:g}"
     if schema.survival is not None and schema.survival.group:

@@ -139,6 +139,9 @@ class StudyForm:
         has_only_curves = self.kind == "survival" and not self._read_inputs()
         if was_exact == (self._read("privacy") == "none") and has_only_curves == schema.has_only_curves:
             kept["rounds"] = draft.get("rounds")
+            is_settled = schema.is_regression and was_exact and self._read("site_effects") != AUTO
+            if is_settled and not self.is_per_site and section.get("version", 2) == 2:
+                kept[f"table.{schema.model}.version"] = 2
         return kept
 
     def narrow_draft(self) -> dict[str, Any]:
@@ -237,16 +240,9 @@ class StudyForm:
             "main_input": main,
             "interactions": interactions,
             "chooses_references": not self.source.schema.is_regression,
-            "site_effects": self._read_site_effects(),
+            "site_effects": None if self._read("site_effects") == AUTO else bool(self._read("site_effects")),
             "per_site": self.is_per_site,
         }
-
-    def _read_site_effects(self) -> bool | None:
-        """Return None for the default, which yields where it cannot be had, and True if a draft insists on them."""
-        if not self._read("site_effects"):
-            return False
-        drafted = self.source.schema.regression.site_effects if self.is_drafted_kind else ()
-        return True if drafted and drafted != AUTO else None
 
     def _name_term(self, place: str, terms: list[str]) -> str:
         """Return the input that a column gives: itself, or else its logarithm."""

@@ -92,7 +92,7 @@ def test_verbose_adds_the_rounds_and_the_objects():
     [
         (("--model", "glm"), "warning: Intervals are likely to be withheld"),
         (("--no-privacy",), "no differential privacy"),
-        (("--no-privacy", "--model", "glm"), "warning: "),
+        (("--no-privacy", "--model", "glm", "--no-site-effects"), "warning: "),
         (("--no-privacy", "--model", "trees"), "warning: Boosted trees have no differential privacy"),
     ],
 )

@@ -18,7 +18,7 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.local.simulator import Simulator
 from tests.support.regression import TERMS, assert_equals_reference, pool, simulate_sites, write_sites
 
-GLM = ["--model", "glm", "--target", "y", "--reference", "stage=1"]
+GLM = ["--model", "glm", "--target", "y", "--reference", "stage=1", "--no-site-effects"]
 SURVIVAL = ["--time", "years", "--event", "y"]
 RUN = ["run", "study/federation.toml"]
 
@@ -115,13 +115,13 @@ def test_site_effects_remove_the_confounding_by_site(cli, privacy):
     treated = np.repeat([1, 0, 1, 0], [600, 2400, 2400, 600])
     site = np.repeat([0, 1], 3000)
     frame = pd.DataFrame({"site": site, "treated": treated, "y": (np.arange(6000) % 10 < 1 + 3 * site) * 1})
-    assert "reveals each site's size" in new(cli, frame, "--model", "glm", "--target", "y", "--site-effects", *privacy)
+    assert "reveals each site's size" in new(cli, frame, "--model", "glm", "--target", "y", *privacy)
     results = json.loads(cli(*RUN, "--json"))["regression"]
     ratios = {each["term"]: each["ratio"] for each in results["coefficients"]}
     assert 1 / 1.7 < ratios["treated: 1"] < 1.7, "unadjusted, it is 2.7"
     assert 6 / 1.7 < ratios["site: site1"] < 6 * 1.7
     assert not any("not adjusted" in note for note in results["notes"])
-    assert '<li class="warn">Each site gets its own intercept' in Path("runs/study/report.html").read_text()
+    assert ", adjusted for site." in Path("runs/study/report.html").read_text()
     cli("predict", "study", "site1.csv", "--client", "study/clients/site1.toml", "--out", "risks.csv")
     assert pd.read_csv("risks.csv")["probability_1"].mean() == pytest.approx(0.4, abs=0.06)
 
@@ -129,7 +129,9 @@ def test_site_effects_remove_the_confounding_by_site(cli, privacy):
 def test_a_criterion_needs_no_input_and_a_logarithm_is_one(cli):
     frame = pool(simulate_sites("binomial"))
     options = ["--input", "log(weight)", "--input", "sex", "--include", "age >= 50", "--robust", "--no-privacy"]
-    assert "does not adjust for site" in new(cli, frame, "--model", "glm", "--target", "y", *options)
+    assert "does not adjust for site" in new(
+        cli, frame, "--model", "glm", "--target", "y", "--no-site-effects", *options
+    )
     results = json.loads(cli(*RUN, "--json"))["regression"]
     adults = frame.query("age >= 50").assign(logged=lambda rows: np.log(rows["weight"]))
     reference = smf.glm("y ~ logged + C(sex)", adults, family=sm.families.Binomial()).fit(cov_type="HC0", tol=1e-13)
@@ -157,7 +159,7 @@ def test_survival_curves_need_no_input(cli, columns, options):
         exact = sm.SurvfuncRight(rows["years"], rows["y"])
         expected = exact.surv_prob[np.searchsorted(exact.surv_times, point["time"]) - 1]
         assert point["survival"] == pytest.approx(expected, abs=0.06 if point["group"] else 0.01)
-    assert "Event-free survival over time" in Path("runs/study/report.html").read_text(encoding="utf-8")
+    assert "event-free survival over time" in Path("runs/study/report.html").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize(("rows", "warns"), [(150, True), (3000, False)])
@@ -217,7 +219,7 @@ def test_a_private_survival_study_gives_hazard_ratios_curves_and_risks(cli):
     stage = next(each for each in results["coefficients"] if each["term"] == "stage: 3")
     assert stage["ratio_low"] < stage["ratio"] == pytest.approx(np.exp(0.9), rel=0.6)
     assert {point["group"] for point in results["curves"]} == {"1", "2", "3"}
-    assert "stage: 1" in Path("runs/study/report.html").read_text(encoding="utf-8").partition("Survival without")[2]
+    assert "stage: 1" in Path("runs/study/report.html").read_text(encoding="utf-8").partition("survival without")[2]
     assert "include the privacy noise" in " ".join(results["notes"])
     cli("predict", "study", "site0.csv", "--horizon", 3, "--out", "risks.csv")
     assert 0.2 < pd.read_csv("risks.csv")["risk"].mean() < 0.35

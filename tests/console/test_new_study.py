@@ -129,6 +129,14 @@ def test_the_preview_forecasts_withheld_intervals_and_shows_the_members_review(c
     assert "Leaves us Sums with noise" in page
 
 
+def test_a_new_regression_is_adjusted_for_site_unless_it_cannot_afford_that(coordinator):
+    form = coordinator.browser.get(f"{coordinator.guard.prefix}/new?source=pilot").text
+    assert re.search(r'name="site_effects"[^>]*value="auto"[^>]*checked', form)
+    assert "not adjusted for site" in text(check(coordinator, **ODDS, event_rate="2", site_effects="auto"))
+    assert "reveals each site's size" in text(check(coordinator, **ODDS, privacy="none", site_effects="auto"))
+    assert "own estimate" in text(check(coordinator, **ODDS, main=KIDNEY, privacy="none", per_site="yes"))
+
+
 def test_weaker_protection_than_the_source_must_be_accepted(coordinator):
     preview = check(coordinator, privacy="none", new_name="exact")
     assert "This study has no differential privacy" in text(preview)

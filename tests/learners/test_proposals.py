@@ -102,7 +102,8 @@ def test_a_schema_gives_the_regression_that_its_files_give(draft, files, tmp_pat
     if analysis.site_effects:
         assert from_schema.table.glm.site_effects == ("genoa", "basel", "lyon")
     else:
-        assert from_schema.table.regression == from_files.table.regression
+        sections = [each.table.regression.model_dump(exclude={"site_effects"}) for each in (from_schema, from_files)]
+        assert sections[0] == sections[1]  # the few rows of the files cannot afford site effects
 
 
 def test_the_earlier_outcome_is_no_input_unless_it_is_asked_for(draft):

@@ -24,8 +24,8 @@ from tests.support.member_folders import run
 ALL = [(commit, name) for commit, names in STUDIES.items() for name in names if name not in CONSORTIUMS]
 ANSWERS = {
     "additive": r"predicts outcome = well with an AUC of 0\.\d\d \(95 % CI 0\.\d\d to 0\.\d\d\) on about \d+ held-out",
-    "glm-exact": r"For outcome = well, 2 of 2 adjusted odds ratios have a 95 % CI that excludes 1",
-    "survival-exact": r"At \d+ days, event-free survival was \d+ % \(95 % CI \d+ to \d+\) with route = injected",
+    "glm-exact": r"For outcome = well, 2 of 2 odds ratios have a 95 % CI that excludes 1, not adjusted for site",
+    "survival-exact": r"At \d+ days, unadjusted event-free survival was \d+ % \(95 % CI \d+ to \d+\) with route = injected",
     "validation-exact": r"In 1,500 rows, the AUC was 0\.\d\d \(95 % CI .*\), and observed over expected was",
     "statistics-exact": r"Of 1,500 rows, 48 % had route = ",
     "counts": r"About 1,\d\d0 rows \(± 30\) are eligible",
@@ -97,6 +97,9 @@ def test_word_and_svg_files_hold_the_tables_and_figures_of_the_page(name, unpack
     files = run("export", folder, "--to", "svg", "--out", "figures").stdout.split()
     assert "figures/flow.svg" in files
     assert len(files) > 1
+    embedded = [part.blob for part in document.part.package.iter_parts() if part.content_type == "image/svg+xml"]
+    assert len(document.inline_shapes) == len(embedded) > 1
+    assert set(embedded) <= {Path(file).read_bytes() for file in files}
     for file in files:
         elements = list(ElementTree.parse(file).iter())[2:]
         assert not [each for each in elements[1:] if "class" in each.attrib or "%" in "".join(each.attrib.values())]

@@ -57,7 +57,17 @@ def format_ratio(reference, term, step=1.0):
 
 @pytest.mark.lengthy
 def test_ratios_per_round_step_equal_those_of_statsmodels_and_the_main_input_leads(rows):
-    inputs = ("--input", "ward", "--input", "log(dose)", "--input", "age", "--reference", "ward=north")
+    inputs = (
+        "--input",
+        "ward",
+        "--input",
+        "log(dose)",
+        "--input",
+        "age",
+        "--reference",
+        "ward=north",
+        "--no-site-effects",
+    )
     result = fit(*GLM, *inputs, "--main-input", "age", "--label", "age=Age", "--unit", "age=years", "--noun", "patient")
     formula = "I((ill == 'yes') * 1) ~ age + np.log(dose) + C(ward, Treatment('north'))"
     reference, ward = smf.logit(formula, rows).fit(disp=0), "C(ward, Treatment('north'))[T.{}]"

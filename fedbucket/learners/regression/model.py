@@ -11,6 +11,7 @@ import numpy as np
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import Table
 from fedbucket.learners.regression import families
+from fedbucket.learners.regression.clipped_newton import FitScale, LateTally
 from fedbucket.learners.regression.cox import baseline_hazard
 from fedbucket.learners.regression.design import SITE, Design
 from fedbucket.learners.regression.status import Status, Withheld
@@ -20,6 +21,7 @@ from fedbucket.tables.encoding import Floats, ends
 
 # Shares of `_explain_by_sites`: from which an interval is withheld, and from which site is why it was withheld.
 _INSEPARABLE, _NEARLY_INSEPARABLE = 0.99, 0.95
+_LEAST_INFORMATION = 0.1  # of that which the whitening expects
 _PLAUSIBLE = 6  # scales from the centre, beyond which a value is reported as unusual
 
 
@@ -72,7 +74,7 @@ class RegressionModel:
     def withheld(self) -> list[Withheld]:
         """Why each term has no interval although the fit converged."""
         codes = self.state.get("model.withheld", np.zeros(len(self.design.terms)))
-        if self.is_noised and len(self.design.sites) > 1 and self.status == Status.CONVERGED:
+        if "late.information" in self.state and len(self.design.sites) > 1 and self.status == Status.CONVERGED:
             limits = np.where(codes == Withheld.GIVEN, _INSEPARABLE, _NEARLY_INSEPARABLE)
             codes = np.where(self._explain_by_sites() > limits, Withheld.INSEPARABLE, codes)
         inseparable = codes == Withheld.INSEPARABLE
@@ -84,12 +86,14 @@ class RegressionModel:
     def _explain_by_sites(self) -> Floats:
         """Return the share of each term's variance that the errors of the site effects explain; 0 for intercepts.
 
-        Noise hides that the information is singular. It then shows as errors that move together.
+        Noise hides that the information is singular. It then shows as model-based errors that move together.
         """
-        covariance, sites = self.state["model.covariance"], np.flatnonzero(self.design.is_intercept)[1:]
-        inverse = np.linalg.pinv(covariance[np.ix_(sites, sites)], hermitian=True)
-        explained = (covariance[:, sites] @ inverse * covariance[:, sites]).sum(axis=1)
-        return np.where(self.design.is_intercept, 0.0, explained / np.maximum(np.diag(covariance), 1e-100))
+        state, is_site = self.state, self.design.is_intercept[1:]
+        expected = LateTally(*state["late.tally"]).rounds * FitScale(*state["fit.scale"]).rows
+        values, vectors = np.linalg.eigh(state["late.information"] / max(expected, 1.0))
+        errors = state["fit.whitening"].T[: len(is_site)] @ vectors / np.sqrt(np.maximum(values, _LEAST_INFORMATION))
+        explained = np.square(errors @ np.linalg.qr(errors[is_site].T)[0]).sum(axis=1)
+        return np.append(0.0, np.where(is_site, 0.0, explained / np.maximum(np.square(errors).sum(axis=1), 1e-100)))
 
     @property
     def goodness(self) -> Goodness | None:

@@ -235,7 +235,8 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
         yield f"Survival curves of {outcome}, without inputs"
         return
     method, estimates = METHOD_NAMES[table.family]
-    yield f"{method} of {outcome} with {count(len(Design(table).terms) - 1, 'term')}, for {estimates}"
+    terms = int((~Design(table).is_intercept).sum())
+    yield f"{method} of {outcome} with {count(terms, 'term')}, for {estimates}"
     if table.survival and settings.guarantee is None:
         yield "The model is stratified by site, so it needs no site effects."
     elif table.regression.site_effects:
@@ -253,10 +254,11 @@ def _adjust_for_site(table: Table, sites: list[Columns], request: Specification)
     if request.site_effects is False and not is_required:
         return table, []
     inseparable = site_adjustment.find_inseparable_inputs(table, sites)
+    is_unseen = request.site_effects and len(sites) == 1  # one file cannot show it
+    if (inseparable or is_unseen) and is_required and not request.private:
+        table = change_section(table, version=WITHHOLDING_VERSION)
     if not inseparable:
         return _propose_site_effects(table, request), []
-    if is_required and not request.private:
-        table = change_section(table, version=WITHHOLDING_VERSION)
     return table, [site_adjustment.warn_of_inseparable(inseparable, is_required)]
 
 

@@ -199,7 +199,7 @@ def test_a_per_site_study_runs_verifies_names_who_contributed_and_obeys_min_rows
     frame = simulate(100)
     prepare(frame.assign(age=frame.age.where(frame.site != "c")), **GLM, private=False, per_site=True).trial.write()
     result = read_result(json.loads(run("run", "study/federation.toml", "--json").stdout))
-    assert "2 sites (a and b)" in result.methods[0]
+    assert "sites (a and b)" in result.methods[0]
     assert "33" in read_notices(result, "rows-left-out")
     assert run("verify", "runs/study").exit_code == 0
     client = Path("study/clients/a.toml")
@@ -229,7 +229,7 @@ def test_survival_leads_with_the_hazard_ratio_and_has_medians_and_a_horizon():
     result, grid = fit(prepared), prepared.settings.table.survival.grid
     assert result.answer.key.startswith(f"{np.exp(fit_reference('cox', frame)[0]):.2f}")
     assert "stratified by site" in result.answer.after
-    assert result.context[0].startswith("At 1,000 days, unadjusted")
+    assert result.context[0].startswith("At 1000 days, unadjusted")
     assert {365, 730} < set(grid)
     assert 10 <= frame.groupby("treated").died.sum().min() / len(grid) <= 22
     assert not read_notices(prepared, "event-times")
