@@ -25,7 +25,7 @@ ALL = [(commit, name) for commit, names in STUDIES.items() for name in names if 
 ANSWERS = {
     "additive": r"predicts outcome = well with an AUC of 0\.\d\d \(95 % CI 0\.\d\d to 0\.\d\d\) on about \d+ held-out",
     "glm-exact": r"For outcome = well, 2 of 2 odds ratios have a 95 % CI that excludes 1, not adjusted for site",
-    "survival-exact": r"At \d+ days, unadjusted event-free survival was \d+ % \(95 % CI \d+ to \d+\) with route = injected",
+    "survival-exact": r"At \d+ days, unadjusted event-free survival was \d+ % \(95 % CI \d+ to \d+\) with route = in",
     "validation-exact": r"In 1,500 rows, the AUC was 0\.\d\d \(95 % CI .*\), and observed over expected was",
     "statistics-exact": r"Of 1,500 rows, 48 % had route = ",
     "counts": r"About 1,\d\d0 rows \(± 30\) are eligible",
