@@ -265,6 +265,11 @@ class FederationSettings(Message):
             copied._published = copied.to_bytes()
         return copied
 
+    @property
+    def published(self) -> bytes:
+        """The bytes of federation.json, without the cost of encoding them again."""
+        return self._published
+
     @cached_property
     def sha256(self) -> str:
         """The digest of federation.json, which clients pin.

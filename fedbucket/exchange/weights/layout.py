@@ -24,7 +24,7 @@ MAX_TENSORS = 50_000  # far more than any real checkpoint, which has a few per m
 MAX_HEADER_BYTES = 16 * 2**20  # about 300 per tensor at that limit; the format itself allows 100 MB
 MAX_METADATA = 1000  # entries; fedbucket writes a dozen, and reading a model with a million took 15 s
 METADATA = "__metadata__"
-_SHORT = 4096  # headers up to this many bytes are cached
+_SHORT = 16_384  # headers up to this many bytes are cached, which includes most table models'
 _METADATA_FIRST = f'{{"{METADATA}":'.encode()
 _MAX_DIMENSIONS = 32  # the limit of NumPy 1
 
@@ -226,7 +226,7 @@ def fits(dtype: str, value: float) -> bool:
     return bool(np.isfinite(decode(dtype, encode(dtype, greatest).data))[0])
 
 
-@lru_cache(maxsize=256)  # a model's header is read several times for each client
+@lru_cache(maxsize=64)  # a model's header is read several times for each client
 def _parse_short(header: bytes) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
     metadata, tensors = _parse_header(header, {})
     return MappingProxyType(metadata), MappingProxyType(tensors)

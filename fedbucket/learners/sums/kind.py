@@ -104,7 +104,7 @@ class SumKind(ModelKind):
     @cached_property
     def learner(self) -> SumLearner:
         """The algorithm for this federation's settings."""
-        return _make_learner(type(self), self.settings.to_bytes())
+        return _make_learner(type(self), self.settings.published)
 
     @property
     def table(self) -> Table:

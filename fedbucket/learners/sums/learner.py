@@ -4,7 +4,6 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
 
 import numpy as np
 
@@ -65,6 +64,7 @@ class SumLearner(ABC):
 
     def __init__(self, study: Study) -> None:
         self.study = study
+        self._known_shapes: dict[str, tuple[int, ...]] = {}  # shared with the copies that `for_site` makes
 
     @property
     @abstractmethod
@@ -152,9 +152,11 @@ class SumLearner(ABC):
         with np.errstate(invalid="ignore"):  # a signalling NaN
             return {name: _limit(tensor.astype(np.float64)) for name, tensor in state.items()}
 
-    @cached_property
+    @property
     def _shapes(self) -> Mapping[str, tuple[int, ...]]:
-        return {name: tensor.shape for name, tensor in self.initial_state().items()}
+        if not self._known_shapes:
+            self._known_shapes.update({name: tensor.shape for name, tensor in self.initial_state().items()})
+        return self._known_shapes
 
 
 def _limit(values: Floats) -> Floats:
