@@ -18,8 +18,9 @@ from fedbucket.exchange.settings.models import MODELS, REPORTS, SUM_MODELS
 from fedbucket.exchange.settings.optional_masks import are_masks_optional, find_fallback_quorum, warn_of_dropped_masks
 from fedbucket.exchange.settings.reading import apply_change
 from fedbucket.learners.kinds import request_named
-from fedbucket.learners.proposals.defaults import FEWEST_MASKED, choose_epsilon, choose_methods
+from fedbucket.learners.proposals.defaults import ADDITIONS, FEWEST_MASKED, choose_epsilon, choose_methods
 from fedbucket.learners.proposals.labels import add_labels
+from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import change_model
 from fedbucket.tables.inclusion import parse_criteria
@@ -303,6 +304,9 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
     if table.get("per_site") is True and not asks_for_masks:
         content.pop("secure_aggregation", None)
     model = _find_sum_model(content)
+    for name in ADDITIONS:
+        if model != DEFAULT_MODEL and f"table.{name}" not in request.changes:
+            table.pop(name, None)
     # Members of 0.2.0 cannot read the setting. A study that needs 0.3.0 anyway keeps it for the counts derived from it.
     is_useful = model is not None and (MODELS[model].is_descriptive or table.get("holdout") == "secret")
     if "table.outcome_required" not in request.changes and ("table.target" in request.changes or not is_useful):

@@ -16,6 +16,7 @@ from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import ConsentRefused, DifferentContent, SettingsError
+from fedbucket.exchange.guarantee import gaussian_mu
 from fedbucket.exchange.masking.numbers import noises, sum_fixed_point
 from fedbucket.exchange.promise import epsilon_if_masks_fail
 from fedbucket.exchange.public import newest_model, open_model
@@ -143,6 +144,20 @@ def test_a_racing_aggregator_with_another_solver_accepts_the_first_model(finishe
     monkeypatch.setattr(np.linalg, "eigh", lambda matrix: (solve(matrix)[0] * 2, solve(matrix)[1] * 2))
     with pytest.raises(DifferentContent):
         commit(finished.parent_bucket, finished.settings, cohort, 1)
+
+
+@pytest.mark.lengthy
+def test_a_masked_study_with_pairs_site_effects_and_absences_verifies_and_costs_the_agreed_epsilon(tmp_path):
+    table = schema(PATIENTS, method=2, pairs=True, site_effects=True)
+    federation = TableFederation(tmp_path, table_settings("abcd", 2, quorum=3, masked=True, table=table))
+    run_with_absences(federation, lambda round_: "d" if round_ in (4, 5, 8) else "")
+    assert verdicts(federation.parent_bucket) == {"good"}
+    assert list(AdditiveModel.from_state(federation.settings.table, federation.state()).site_effects) == [*"abc"]
+    assert read_bucket(federation.parent_bucket, "study")[0]["row_flow"]["missing_sites"] == {"d": {"fitting": 3}}
+    spent = sum(
+        charge.events[0].noise_multiplier ** -2 for charge in charges_of(federation, "a") if not charge.held_out
+    )
+    assert spent**0.5 == pytest.approx(gaussian_mu(4, 1e-5), rel=1e-3)
 
 
 def test_verify_checks_the_total_to_the_byte(finished):

@@ -98,3 +98,25 @@ def test_a_regression_claims_no_range_that_was_not_agreed_and_warns_of_one_case_
     assert "The model knows" not in page
     assert "This case does not meet" in page
     assert "1 of 1" not in page
+
+
+def test_a_member_s_case_has_its_site_s_effect_and_the_pairs(tmp_path):
+    folders = MemberFolders(tmp_path)
+    cells = [("yes,yes", 10), ("no,no", 10), ("yes,no", 60), ("no,yes", 60)]  # and so many of 100 are sick at alder
+    for client, more in (("alder", 0), ("birch", 30)):
+        rows = [
+            f"{inputs},{'yes' if row % 100 < sick + more else 'no'}" for inputs, sick in cells for row in range(500)
+        ]
+        (tmp_path / client / "rows.csv").write_text("\n".join(["smoker,treated,sick", *rows]))
+    table = TABLE | {"pairs": True, "site_effects": True, "columns": TABLE["columns"] | {"treated": SMOKER["smoker"]}}
+    finish(
+        folders,
+        table=table,
+        privacy=EXACT["privacy"],
+        client=[{"id": each.id, "examples": 1600} for each in folders.entries],
+    )
+    page = text(Visitor(folders.file("birch")).post("score/case", "grove.first", input0="1", input1="1"))
+    assert float(re.search(r"Site: ours × ([\d.]+)", page)[1]) > 1.4
+    assert float(re.search(r"smoker: yes with treated: yes × ([\d.]+)", page)[1]) < 0.8
+    assert "what two inputs add together" in page
+    assert "includes the effect of the site" in page

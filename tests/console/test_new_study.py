@@ -237,3 +237,11 @@ def test_another_table_does_not_get_the_columns_of_this_one(hospitals, coordinat
     fields = {"kind": "baseline", "described": [AGE, KIDNEY], "same_columns": "yes", "new_name": "wards"}
     propose(hospitals, coordinator, table="wards", **fields)
     assert read_form(check(coordinator, table="wards"))["source"] == ["cardio.wards"]
+
+
+def test_a_prediction_has_pairs_and_site_effects_unless_a_box_turns_them_off(hospitals, coordinator):
+    fields = {"kind": "prediction", "target": READMITTED, "inputs": [AGE, KIDNEY]}
+    default = propose(hospitals, coordinator, **fields).table
+    plain = propose(hospitals, coordinator, **fields, no_pairs="yes", no_site_effects="yes").table
+    assert (default.pairs, default.site_effects) == ("auto", True)
+    assert (plain.pairs, plain.site_effects) == (False, False)

@@ -1,14 +1,15 @@
 """The request for a model that predicts one column from the others. Kinds without a request of their own share it."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Self
 
 from fedbucket.exchange.errors import RequestError, SettingsError
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.settings.models import MODELS, SECTIONS
 from fedbucket.learners.kinds import kind_named
-from fedbucket.learners.proposals.options import FindModel
+from fedbucket.learners.proposals.defaults import ADDITIONS
+from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, find_column, retarget
 from fedbucket.tables.proposal import Proposal, propose
@@ -23,12 +24,20 @@ class PredictionRequest(ModelRequest):
 
     Attributes:
         model: the value of `table.model`. None takes `DEFAULT_MODEL`, or a linear model for files that are too wide.
+        pairs: whether the default model has pairwise interactions. None leaves it to the rows and the noise.
+        site_effects: whether it has an effect per site. None gives it one.
     """
 
     title: ClassVar[str] = "Prediction"
+    options: ClassVar[Sequence[Option]] = (
+        Option("--pairs/--no-pairs", "pairs", "Fit pairwise interactions  [default: with enough rows]", type=bool),
+        Option("--site-effects/--no-site-effects", "site_effects", "Fit an effect per site  [default: on]", type=bool),
+    )
     examples: ClassVar[Mapping[str, str]] = {"Predict a risk or a value": "--target readmitted"}
 
     model: str | None = None
+    pairs: bool | None = field(default=None, kw_only=True)
+    site_effects: bool | None = field(default=None, kw_only=True)
 
     @classmethod
     def from_options(cls, model: str | None, values: Mapping[str, Any], find_model: FindModel) -> Self:
@@ -65,6 +74,12 @@ class PredictionRequest(ModelRequest):
         section = self.section
         if section is not None:
             content[content["model"]] = section
+        for name, default in ADDITIONS.items():
+            chosen = getattr(self, name)
+            if content["model"] == DEFAULT_MODEL:
+                content[name] = default if chosen is None else chosen
+            elif chosen:
+                raise RequestError(name, f"needs the {DEFAULT_MODEL} model, got {content['model']}", related=["model"])
         table = build_table(content, {name: name for name in section or ()})
         kind_named(table.model).refuse_too_wide(table)
         return table
