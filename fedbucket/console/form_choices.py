@@ -11,7 +11,7 @@ from fedbucket.console.study_source import Source
 from fedbucket.exchange.settings import Category, Table
 from fedbucket.exchange.settings.cohort import Criterion
 from fedbucket.exchange.settings.regression import AUTO, source_column
-from fedbucket.learners.proposals.defaults import choose_epsilon
+from fedbucket.learners.proposals.defaults import ADDITIONS, choose_epsilon
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 
 
@@ -86,6 +86,8 @@ def fill_defaults(source: Source) -> MultiDict[str, str]:
         for sign, value in split_criterion(criterion):
             form.update({"column": places[name], "condition": sign, "value": value})
     _fill_words(form, schema)
+    if schema.model == DEFAULT_MODEL and (source.is_whole_study or source.earlier is not None):
+        form.update({f"no_{name}": "yes" for name in ADDITIONS if not getattr(schema, name)})
     if source.earlier is None and schema.is_regression:
         _fill_terms(form, schema, places)
     if source.is_whole_study:

@@ -29,7 +29,7 @@ from fedbucket.exchange.settings.models import MODELS
 from fedbucket.exchange.settings.regression import AUTO
 from fedbucket.exchange.settings.validation import Score
 from fedbucket.learners.kinds import request_named
-from fedbucket.learners.proposals.defaults import MECHANISM, choose_unit, propose_privacy
+from fedbucket.learners.proposals.defaults import ADDITIONS, MECHANISM, choose_unit, propose_privacy
 from fedbucket.learners.proposals.options import FindModel
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
@@ -119,7 +119,7 @@ class StudyForm:
             "baseline": lambda: {"by": self._read_column("by"), "per_site": self.is_per_site},
             "odds": self._read_odds,
             "survival": self._read_survival,
-            "prediction": dict,
+            "prediction": self._read_additions,
             "validation": self._read_validation,
         }
         return request_named(model).from_options(model, readers[self.kind](), find_model)
@@ -153,7 +153,7 @@ class StudyForm:
             criteria = parse_criteria(schema, self.read_scope().include or ())
             table["include"] = {name: criterion.model_dump(mode="json") for name, criterion in criteria.items()}
             return draft
-        for name in ("include", "baseline", "per_site", *schema.sections):
+        for name in ("include", "baseline", "per_site", *ADDITIONS, *schema.sections):
             table.pop(name, None)
         if self.is_drafted_kind and self.kind == "baseline" and schema.baseline is not None:
             table["baseline"] = {}  # it asks for means, also without groups
@@ -209,6 +209,11 @@ class StudyForm:
         if (target := next(fitting, None)) is None:
             raise RequestError("described", "tick a number or a category too")
         return target
+
+    def _read_additions(self) -> dict[str, Any]:
+        """Return what is turned off, and the interactions on which an uploaded draft insists."""
+        insists = self.is_drafted_kind and self.source.schema.pairs is True and self._read("method") in ("", self.model)
+        return {"pairs": insists or None} | {name: False for name in ADDITIONS if self._read(f"no_{name}")}
 
     def _read_odds(self) -> dict[str, Any]:
         name, level = self._read_event()

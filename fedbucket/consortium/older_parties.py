@@ -22,12 +22,12 @@ class OptionalFeature(NamedTuple):
     Attributes:
         name: as the object of "leaves out".
         paths: its settings. If the coordinator sets one of them, the feature stays.
-        remove: takes it out of the content of any settings, in place. None deletes the `paths`.
+        strip: takes it out of the content of any settings, in place. None deletes the `paths`.
     """
 
     name: str
     paths: tuple[str, ...]
-    remove: Callable[[dict[str, Any]], None] | None = None
+    strip: Callable[[dict[str, Any]], None] | None = None
 
 
 def _fail_on_aliased_terms(content: dict[str, Any]) -> None:
@@ -76,8 +76,8 @@ def suit_older_parties(
 def _leave_out(settings: FederationSettings, features: Sequence[OptionalFeature]) -> FederationSettings:
     content = json.loads(settings.to_bytes())
     for feature in features:
-        if feature.remove is not None:
-            feature.remove(content)
+        if feature.strip is not None:
+            feature.strip(content)
         else:
             for path in feature.paths:
                 _delete(content, path)
