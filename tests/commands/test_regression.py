@@ -42,20 +42,10 @@ def new(cli, frame, *options, status=0):
     return cli("new", "study", *options, "--from", *write_sites(Path(), frame), status=status)
 
 
-def mask(cli):
-    settings = Path("study/federation.toml").read_text() + "\n[secure_aggregation]\n"
-    for client in Path("study/clients").glob("*.toml"):
-        line = f'id = "{client.stem}"\n'
-        settings = settings.replace(line, line + cli("keygen", client.with_suffix(".key")))
-        client.write_text(f'{client.read_text()}key = "{client.stem}.key"\n')
-    Path("study/federation.toml").write_text(settings)
-
-
 def test_masked_exact_sums_equal_statsmodels_with_columns_near_1e9_and_1e_minus_6(cli):
     frame = pool(simulate_sites("binomial"))
     frame = frame.assign(age=1e9 + 1e7 * frame["age"], creatinine=1e-6 * frame["creatinine"])
     assert "can reconstruct" in new(cli, frame, *GLM, "--no-privacy", "--reference", "stage=2")
-    mask(cli)
     results = json.loads(cli(*RUN, "--json"))["regression"]
     assert list(Path("runs/study").rglob("*unmask*")), "the run was masked"
 
@@ -164,7 +154,7 @@ def test_survival_curves_need_no_input(cli, columns, options):
 
 @pytest.mark.parametrize(("rows", "warns"), [(150, True), (3000, False)])
 def test_new_warns_if_the_declared_rows_are_likely_too_few_for_intervals(cli, rows, warns):
-    printed = " ".join(new(cli, pool(simulate_sites("binomial", [rows] * 3)), *GLM).split())
+    printed = " ".join(new(cli, pool(simulate_sites("binomial", [rows] * 3)), *GLM, "--no-secure-aggregation").split())
     assert ("likely to be withheld with 450" in printed) == warns
     assert ("secure aggregation with all sites required" in printed) == warns
 

@@ -33,7 +33,10 @@ def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed
     is_set = f"table.{content['table']['model']}.version" in changed
     if sites == AUTO and is_exact(content) and section["version"] == 2 and not is_set:
         section["version"] = WITHHOLDING_VERSION  # the pilot rows need not be those of the members
-    if sites is True or (isinstance(sites, list) and sites and sorted(map(str, sites)) != sorted(examples)):
+    is_stratified = content["table"]["model"] == "survival" and is_exact(content)
+    if is_stratified and isinstance(sites, list) and "table.survival.site_effects" not in changed:
+        del section["site_effects"]  # inherited from a private study
+    elif sites is True or (isinstance(sites, list) and sites and sorted(map(str, sites)) != sorted(examples)):
         counts = {client: count if isinstance(count, int) else 0 for client, count in examples.items()}
         section["site_effects"] = list(order_sites(counts))
 

@@ -134,6 +134,11 @@ def test_a_draft_without_the_default_keeps_its_choice(choice):
     assert bool(plan.settings.table.glm.site_effects) == choice
 
 
+def test_a_private_survival_study_can_be_repeated_without_noise():
+    private = prepare(simulate(100), **SURVIVAL, site_effects=True)
+    assert start(private, privacy={"mechanism": "none"}).settings.table.survival.site_effects == ()
+
+
 def fit_reference(family, frame, more=""):
     if family == "cox":
         found = smf.phreg(
