@@ -14,7 +14,7 @@ from fedbucket.tables.encoding import Floats
 from fedbucket.wording import series
 
 _SIGNIFICANT = 4.0  # standard errors
-_ODDS_RATIO, _DEVIATIONS = 1.4, 0.3  # the least that matters: for a risk, and in standard deviations of the errors
+_RATIO, _DEVIATIONS = 1.4, 0.2  # the least that matters: of odds or amounts, and in standard deviations of the target
 _FEWEST_ROWS = 30
 
 
@@ -44,19 +44,24 @@ def find_miscalibration(table: Table, outputs: Floats, rows: Columns) -> Miscali
         return None
     predicted = weights @ outputs / units
     if not table.classes:
-        mean = float(weights @ targets / units)
-        limit = float(np.std(outputs[:, 0] - targets)) * max(_DEVIATIONS, _SIGNIFICANT / math.sqrt(units))
-        limit = max(limit, _DEVIATIONS / 3 * float(np.std(targets)))  # a nearly perfect model has tiny errors
-        return Miscalibration(None, float(predicted[0]), mean) if abs(predicted[0] - mean) > limit else None
+        return _check_mean(outputs[:, 0], targets, weights)
     observed = np.bincount(targets, weights, len(table.classes)) / units
     # The arcsine of a share's root has the variance 1/4n, also for a rare class.
     angles = np.arcsin(np.sqrt((units * np.array([predicted, observed]) + 3 / 8) / (units + 3 / 4)))
-    is_large = 2 * np.abs(np.log(np.tan(angles[0]) / np.tan(angles[1]))) > math.log(_ODDS_RATIO)
+    is_large = 2 * np.abs(np.log(np.tan(angles[0]) / np.tan(angles[1]))) > math.log(_RATIO)
     scores = is_large * 2 * math.sqrt(units) * np.abs(angles[0] - angles[1])
     index = 1 if len(table.classes) == 2 else int(scores.argmax())
     if scores[index] <= _SIGNIFICANT:
         return None
     return Miscalibration(table.classes[index], float(predicted[index]), float(observed[index]))
+
+
+def _check_mean(values: Floats, targets: Floats, weights: Floats) -> Miscalibration | None:
+    predicted, observed = (float(np.average(each, weights=weights)) for each in (values, targets))
+    gap, error = abs(predicted - observed), np.std(values - targets) / math.sqrt(weights.sum())
+    is_far_amount = targets.min() >= 0 and not observed / _RATIO <= predicted <= observed * _RATIO  # such as costs
+    is_large = is_far_amount or gap > _DEVIATIONS * np.std(targets)
+    return Miscalibration(None, predicted, observed) if is_large and gap > _SIGNIFICANT * error else None
 
 
 def warn_of_miscalibration(

@@ -84,3 +84,11 @@ def test_true_risks_are_not_called_miscalibrated(rate):
     for _ in range(1000):
         rows.values["y"][:] = generator.random(200) < rate
         assert find_miscalibration(table, np.tile([1 - rate, rate], (200, 1)), rows) is None
+
+
+@pytest.mark.parametrize(("factor", "is_found"), [(0.55, True), (0.9, False)])
+def test_a_skewed_amount_is_judged_by_its_ratio(factor, is_found):
+    rows = draw(5000, 0, classes=0)
+    rows.values["y"][:] = np.exp(1.7 * rows.values["dose"])
+    outputs = np.full((5000, 1), factor * rows.values["y"].mean())
+    assert bool(find_miscalibration(table_of(INPUTS, 0), outputs, rows)) == is_found
