@@ -54,6 +54,7 @@ nav:
       - Analyst:
           - docs/tutorial/csv-to-predictions.md
           - docs/how-to/install.md
+          - docs/how-to/python.md
           - docs/how-to/tables.md
           - docs/how-to/regression.md
           - docs/how-to/validate.md

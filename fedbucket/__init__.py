@@ -15,13 +15,40 @@ from fedbucket.aliases import install_aliases
 if TYPE_CHECKING:
     from fedbucket.connection.connection import Connection
     from fedbucket.exchange.errors import RoundClosed
+    from fedbucket.interactive.creation import new
+    from fedbucket.interactive.estimators import (
+        FederatedClassifier as FederatedClassifier,
+    )
+    from fedbucket.interactive.estimators import (
+        FederatedRegressor as FederatedRegressor,
+    )
+    from fedbucket.interactive.study import Study, StudyWarning
     from fedbucket.models.table_model import TableModel
     from fedbucket.runs.loading import Source
+    from fedbucket.runs.result import Result
     from fedbucket.runs.run import Run
 
 __version__ = "0.4.0"
-__all__ = ["RoundClosed", "Run", "TableModel", "connect", "load", "open", "run"]
-_CLASSES = {
+__all__ = [
+    "Result",
+    "RoundClosed",
+    "Run",
+    "Study",
+    "StudyWarning",
+    "TableModel",
+    "connect",
+    "load",
+    "new",
+    "open",
+    "run",
+]
+_ESTIMATORS = ("FederatedClassifier", "FederatedRegressor")  # not in __all__: `import *` must need no extra
+_LAZY = {
+    **{name: f"fedbucket.interactive.estimators:{name}" for name in _ESTIMATORS},
+    "new": "fedbucket.interactive.creation:new",
+    "Result": "fedbucket.runs.result:Result",
+    "Study": "fedbucket.interactive.study:Study",
+    "StudyWarning": "fedbucket.interactive.study:StudyWarning",
     "RoundClosed": "fedbucket.exchange.errors:RoundClosed",
     "Run": "fedbucket.runs.run:Run",
     "TableModel": "fedbucket.models.table_model:TableModel",
@@ -31,10 +58,17 @@ install_aliases()
 
 
 def __getattr__(name: str) -> Any:
-    """Import a public class on first use, so that `import fedbucket` stays fast."""
-    if name not in _CLASSES:
+    """Import a public name on first use, so that `import fedbucket` stays fast."""
+    if name not in _LAZY:
         raise AttributeError(f"module 'fedbucket' has no attribute {name!r}")
-    return resolve_name(_CLASSES[name])
+    from fedbucket.extras import own_errors
+
+    with own_errors("sklearn" if name in _ESTIMATORS else None):
+        return resolve_name(_LAZY[name])
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
 
 
 def run(

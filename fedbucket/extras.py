@@ -21,6 +21,7 @@ _LIBRARIES: Mapping[str, Sequence[str]] = {
     "pandas": ("pandas",),
     "parquet": ("pyarrow",),
     "tables": ("scipy", *_REPORT, "filelock"),
+    "sklearn": ("sklearn", "pandas", "pyarrow", "scipy", *_REPORT, "filelock"),
     "console": ("flask", "waitress", "scipy", *_REPORT, *_SECURE),
     "local": (*_CLIENT, *_REPORT, "filelock"),
     "encoders": (*_CLIENT, *_REPORT, "filelock", "transformers", "PIL"),

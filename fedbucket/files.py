@@ -1,10 +1,13 @@
-"""Writing a result so that a failure leaves no partial file and keeps an earlier one."""
+"""Temporary files, so that a failure leaves neither a partial result nor a copy of private data."""
 
+import os
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+
+_SCRATCH_PREFIX = "fedbucket-scratch-"
 
 
 @contextmanager
@@ -34,3 +37,35 @@ def replacing(path: Path, is_private: bool = False) -> Iterator[Path]:
         elif target.exists():
             shutil.copymode(target, draft)
         draft.replace(target)
+
+
+@contextmanager
+def private_scratch() -> Iterator[Path]:
+    """Yield a temporary folder that only this user can read, and delete those that killed processes have left."""
+    with TemporaryDirectory(prefix=_SCRATCH_PREFIX) as name, ExitStack() as locks:
+        if os.name == "posix":
+            with suppress(OSError):  # where folders cannot be locked, none is taken for abandoned either
+                locks.enter_context(_lock_folder(Path(name)))
+            _delete_abandoned(Path(name))
+        yield Path(name)
+
+
+def _delete_abandoned(own: Path) -> None:
+    for folder in own.parent.glob(f"{_SCRATCH_PREFIX}*"):
+        with suppress(OSError):
+            if folder.lstat().st_uid == os.getuid() and any(folder.iterdir()):  # an empty one may await its lock
+                with _lock_folder(folder):
+                    shutil.rmtree(folder)
+
+
+@contextmanager
+def _lock_folder(folder: Path) -> Iterator[None]:
+    """Hold a lock that ends with the process; raises OSError if another has it."""
+    import fcntl  # Windows lacks it
+
+    descriptor = os.open(folder, os.O_RDONLY | os.O_NOFOLLOW)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(descriptor)

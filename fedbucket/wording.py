@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import unicodedata
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Protocol
@@ -198,3 +199,10 @@ def brief(name: str, longest: int = LONGEST) -> str:
         return name
     head = longest // 2 - 1
     return f"{name[:head]}…{name[head + 1 - longest :]}"
+
+
+def make_id(name: str) -> str:
+    """Return a name as an id, such as "sao-paulo"; empty if it has no Latin letter and no digit."""
+    decomposed = unicodedata.normalize("NFKD", name.lower())
+    letters = "".join(each for each in decomposed if not unicodedata.combining(each))
+    return re.sub(r"[^a-z0-9]+", "-", letters).strip("-")[:63].strip("-")

@@ -27,7 +27,7 @@ LAYERS: Sequence[set[str]] = (
     {"runs"},
     {"operations"},
     {"cloud", "connection", "consortium", "local"},
-    {"console", "emulators"},
+    {"console", "emulators", "interactive"},
     {"__init__"},  # the public functions
     {"commands"},
     {"__main__"},

@@ -8,13 +8,7 @@ from itertools import pairwise
 import click
 
 from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.statement import NO_PRIVACY
 from fedbucket.exchange.visible import visible
-from fedbucket.results.names import Names
-from fedbucket.results.rounding import format_spent
-from fedbucket.wording import short
 
 WIDTH = 100  # columns
 _MOST_LINES = 3  # of the headline and of each field
@@ -72,26 +66,6 @@ def format_command(prefix: str, words: Sequence[str]) -> list[str]:
         else:
             lines[-1] += f" {part}"
     return lines
-
-
-def describe_privacy(settings: FederationSettings) -> str:
-    """Return ε with its unit and δ, or that there is none, and whether secure aggregation is on."""
-    guarantee = settings.guarantee
-    masks = "on" if settings.secure_aggregation else "off"
-    if settings.sends_exact_sums:  # a warning says what they disclose
-        return f"exact sums; secure aggregation is {masks}"
-    if guarantee is None:
-        return f"{NO_PRIVACY} Secure aggregation is {masks}."
-    unit = {"example": "row" if settings.table else "example", "client": "site"}.get(guarantee.unit)
-    unit = unit or Names(settings).noun
-    replaced = " (replace-one)" if guarantee.adjacency == "replace-one" else ""
-    text = (
-        f"ε = {guarantee.epsilon:g} per {unit}{replaced}, δ = {short(guarantee.delta)}; secure aggregation is {masks}"
-    )
-    if settings.secure_aggregation and not settings.shares_noise:
-        return f"{text} (ε is the same if it fails)"
-    unmasked = epsilon_if_masks_fail(settings)
-    return text if unmasked is None else f"{text} (ε = {format_spent(unmasked)} if it fails)"
 
 
 def format_notices(notices: Iterable[Notice]) -> Iterator[str]:

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from fedbucket.commands.brief import describe_privacy, echo_lines, format_notices
+from fedbucket.commands.brief import echo_lines, format_notices
 from fedbucket.commands.results import results_in_words
 from fedbucket.commands.terminal import FILE, INIT, plain_errors
+from fedbucket.consortium.trial_text import describe_privacy
 from fedbucket.emulators.azure_tools import require_azure_tools
 from fedbucket.emulators.run_folder import EmulatedRun, claim_folder
 from fedbucket.exchange.endings import ending

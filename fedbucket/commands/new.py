@@ -16,22 +16,35 @@ from fedbucket.commands.terminal import TABLE, plain_errors
 from fedbucket.consortium.preparation import FromFiles, prepare_study
 from fedbucket.consortium.study_plan import StudyRequest
 from fedbucket.exchange.settings.models import VALIDATION_EPSILON
-from fedbucket.learners.proposals.options import FittedModel
+from fedbucket.learners.proposals.defaults import LARGEST_EPSILON
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import Scope
-from fedbucket.runs.lookup import model_file, recorded
+from fedbucket.runs.lookup import find_fitted_model
 from fedbucket.scaffold import DEFAULT_SITES, MOST_SITES, new_federation
 from fedbucket.scaffold.deployed import deployed_federation
 from fedbucket.scaffold.protection import DEFAULT_EPSILON
 from fedbucket.scaffold.templates import DP_SGD, FULL_BATCH, TEMPLATES
+from fedbucket.scaffold.trial_sites import OneTable, SiteData
 from fedbucket.tables.progress import show_reading
 
-_FLAGS = {field: f"--{field}" for field in ("model", "target", "person", "include", "noun")}
+_FLAGS = {field: f"--{field}" for field in ("model", "target", "person", "include", "noun", "sites")} | {
+    "site": "--site-column"
+}
 _FLAGS |= {"is_private": "--no-privacy", "labels": "--label", "units": "--unit", "masked": "--secure-aggregation"}
 _KINDS = RequestOptions(lambda request_class: request_class.options, _FLAGS)
 _DATA = [
     click.Option(
         ["--from", "first"], type=TABLE, metavar="TABLE…", help="Files, folders or bucket URLs, one per site."
+    ),
+    click.Option(
+        ["--site-column"], metavar="COLUMN", help="Divide one table by the column that names each row's site."
+    ),
+    click.Option(
+        ["--sites"],
+        type=click.IntRange(2, MOST_SITES),
+        metavar="N",
+        help=f"Deal one table out to N sites at random. Without --from: the "
+        f"number of sites, by default {DEFAULT_SITES}.",
     ),
     click.Option(
         ["--target"],
@@ -56,7 +69,7 @@ _DATA = [
 _PRIVACY = [
     click.Option(
         ["--epsilon"],
-        type=click.FloatRange(min=0, min_open=True, max=100),
+        type=click.FloatRange(min=0, min_open=True, max=LARGEST_EPSILON),
         metavar="E",
         help=f"ε for one row or person, at δ = 1e-5.  [default with --from: {DEFAULT_EPSILON:g}; validation: "
         f"{VALIDATION_EPSILON:g}]",
@@ -90,12 +103,6 @@ _WITHOUT_TABLES = [
         metavar="NAME",
         help=f"With --epsilon: {FULL_BATCH} takes one full-batch step in each of 100 rounds, and the sites share the "
         f"noise. {DP_SGD} needs less computing, and adds more noise.  [default: {FULL_BATCH}]",
-    ),
-    click.Option(
-        ["--sites"],
-        type=click.IntRange(2, MOST_SITES),
-        metavar="N",
-        help=f"The number of sites.  [default: {DEFAULT_SITES}]",
     ),
     click.Option(
         ["--deployed", "cards"],
@@ -140,12 +147,14 @@ def command(
     mechanism: str | None = None,
     sites: int | None = None,
     masked: bool | None = None,
+    site_column: str | None = None,
     **options: Any,
 ) -> None:
     """Create a study: a prediction, regression, survival analysis or validation.
 
-    The folder NAME is ready to run. The tables behind --from are read on this machine to propose a schema, and are not
-    copied. For a baseline table (Table 1) or a cohort count, follow with `fedbucket statistics`.
+    The folder NAME is ready to run. The tables behind --from are read on this machine to propose a schema. Only a table
+    that is divided among sites is copied. For a baseline table (Table 1) or a cohort count, follow
+    with `fedbucket statistics`.
     """
     choice = _KINDS.choose(options, model)
     if epsilon is not None and (no_privacy or not math.isfinite(epsilon)):
@@ -154,13 +163,17 @@ def command(
     if options.get("weights") is not None:
         create_from_weights(click.get_current_context())
         return
-    needs_tables = others or target or person or include or labels or units or noun or not choice.is_default
+    needs_tables = (
+        others or site_column or target or person or include or labels or units or noun or not choice.is_default
+    )
     if first is None and (needs_tables or (cards and (epsilon or no_privacy))):
         raise click.UsageError("expected tables behind --from: fedbucket new NAME --from a.csv b.csv")
     if sum(each is not None for each in (first, cards, template)) > 1:
         raise click.UsageError("expected one of --from, --template and --deployed")
-    if (mechanism or sites) and (first is not None or cards is not None):
-        raise click.UsageError("--mechanism and --sites apply to a task: leave out --from and --deployed")
+    if mechanism and (first is not None or cards is not None):
+        raise click.UsageError("--mechanism applies to a task: leave out --from and --deployed")
+    if sites and cards is not None:
+        raise click.UsageError("the cards of --deployed name the sites: leave out --sites")
     if masked is not None and first is None:
         raise click.UsageError("--secure-aggregation and --no-secure-aggregation need --from or --weights")
     if mechanism and epsilon is None:
@@ -170,13 +183,14 @@ def command(
             scope = Scope(
                 target, person, include, not no_privacy, _split("--label", labels), _split("--unit", units), noun
             )
-            request = choice.build_request(scope, _find_model)
+            tables = _choose_tables([first, *others], site_column, sites)
+            request = choice.build_request(scope, find_fitted_model)
             prepared = prepare_study(
-                FromFiles(path, [first, *others], epsilon), StudyRequest(analysis=request, scope=scope, masked=masked)
+                FromFiles(path, tables, epsilon), StudyRequest(analysis=request, scope=scope, masked=masked)
             )
             assert prepared.trial is not None, "files give a trial"
             prepared.trial.write()
-            echo_lines(format_table_study(path / "federation.toml", request, prepared.trial.proposal, prepared))
+            echo_lines(format_table_study(path / "federation.toml", request, prepared.trial, prepared))
         elif cards is not None:
             written = deployed_federation(path, cards)
             echo_lines([f"Created {written}", "next: review and edit it, then send it to the clients"])
@@ -184,6 +198,14 @@ def command(
             chosen = TEMPLATES[template] if template else None
             new_federation(path, chosen, epsilon, mechanism, sites or DEFAULT_SITES)
             echo_lines(format_task_study(path / "federation.toml", chosen))
+
+
+def _choose_tables(files: list[Path | str], site_column: str | None, sites: int | None) -> SiteData:
+    if site_column is None and sites is None:
+        return files
+    if len(files) > 1:
+        raise click.UsageError(f"--site-column and --sites divide one table, got {len(files)}: each is a site already")
+    return OneTable(files[0], site_column, sites)
 
 
 def _split(flag: str, pairs: tuple[str, ...]) -> dict[str, str]:
@@ -196,17 +218,3 @@ def _split(flag: str, pairs: tuple[str, ...]) -> dict[str, str]:
         if texts.setdefault(column, text) != text:
             raise click.UsageError(f"{flag}: expected one text for {column!r}, got {texts[column]!r} and {text!r}")
     return texts
-
-
-def _find_model(source: str) -> FittedModel:
-    """Return the model of a run, or the one in a file. The clients of a file are known if it is a run's final model."""
-    path = Path(source)
-    if not path.is_file():
-        return FittedModel(model_file(source), _list_clients(source))
-    data, folder = path.read_bytes(), str(path.parent)
-    is_of_run = (path.parent / "summary.json").exists() and model_file(folder) == data
-    return FittedModel(data, _list_clients(folder) if is_of_run else None)
-
-
-def _list_clients(run: str) -> list[str]:
-    return sorted(entry["id"] for entry in recorded(run).summary["settings"]["client"])

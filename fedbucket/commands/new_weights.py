@@ -7,8 +7,9 @@ from string import ascii_lowercase
 import click
 
 from fedbucket.client.privacy.noise_level import describe_site_noise
-from fedbucket.commands.brief import describe_privacy, echo_lines, format_command, format_notices, format_summary
+from fedbucket.commands.brief import echo_lines, format_command, format_notices, format_summary
 from fedbucket.commands.terminal import FILE, plain_errors
+from fedbucket.consortium.trial_text import describe_privacy
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.settings.external import INITIAL_WEIGHTS

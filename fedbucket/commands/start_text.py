@@ -7,7 +7,6 @@ from pathlib import Path
 from fedbucket.cloud.packaging import choose_variant
 from fedbucket.cloud.requirements import find_task_conflicts, list_requirements
 from fedbucket.commands.brief import (
-    describe_privacy,
     format_command,
     format_list,
     format_notices,
@@ -16,6 +15,7 @@ from fedbucket.commands.brief import (
 )
 from fedbucket.consortium.liveness_text import describe_last_seen
 from fedbucket.consortium.preparation import PreparedStudy
+from fedbucket.consortium.trial_text import describe_privacy
 from fedbucket.exchange.consortium import Members
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings

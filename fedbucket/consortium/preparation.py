@@ -1,6 +1,6 @@
 """The one way to prepare a study, for `new`, `start` and the console. Nothing is written or published here."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -25,18 +25,22 @@ from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.sums.plans import forecast_study
 from fedbucket.operations import start as starting
 from fedbucket.report.study_notices import list_setting_notices, list_study_notices
+from fedbucket.runs.site_notices import list_site_notices
 from fedbucket.scaffold.protection import list_held_keys
 from fedbucket.scaffold.trial import Trial, draft_trial
+from fedbucket.scaffold.trial_sites import SiteData
 from fedbucket.tables.proposal import Proposal
 from fedbucket.wording import some
+
+_TINY_SITE = 20  # rows
 
 
 @dataclass(frozen=True)
 class FromFiles:
-    """A trial in a new folder, with one site per table. `epsilon` defaults to that of the kind of study."""
+    """A trial in a new folder, on tables of this machine. `epsilon` defaults to that of the kind of study."""
 
     folder: Path
-    files: Sequence[Path | str]
+    files: SiteData
     epsilon: float | None = None
 
 
@@ -158,7 +162,19 @@ def _prepare_trial(basis: FromFiles, request: StudyRequest) -> PreparedStudy:
     analysis.check(scope)
     trial = draft_trial(basis.folder, basis.files, analysis, scope, basis.epsilon, request.masked)
     prepared = _assess(trial.settings, request.event_rate or analysis.expect_event_rate(trial.proposal))
+    prepared = prepared.with_notices(_list_site_notices(trial))
     return replace(prepared, trial=trial).with_notices(_list_file_notices(prepared.settings, trial.proposal))
+
+
+def _list_site_notices(trial: Trial) -> Iterator[Notice]:
+    yield from list_site_notices(trial.settings, trial.sites.rows_without_site, trial.sites_per_person)
+    if len(trial.rows) == 1:
+        remedy = "If it holds several, name their column with --site-column. To deal it out at random, use --sites."
+        yield Notice("one-site", "One table is one site.", remedy=remedy)
+    tiny = [f"{client} ({rows})" for client, rows in trial.rows.items() if rows < _TINY_SITE]
+    if tiny and trial.sites.ids:
+        remedy = "Check the spelling of their names, and consider merging them or leaving them out."
+        yield Notice("tiny-sites", f"Some sites have fewer than {_TINY_SITE} rows: {some(tiny, 10)}.", remedy=remedy)
 
 
 def _list_file_notices(settings: FederationSettings, proposal: Proposal) -> Iterator[Notice]:

@@ -4,8 +4,8 @@ Every output shows every notice whole, whatever its limit on length. `FOLDED_ON_
 exceptions. What a member finds in its own data or budget is shown to that member, and never sent.
 """
 
-from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal, get_args
 
 from fedbucket.wording import full_stop
@@ -44,6 +44,8 @@ WarningCode = Literal[
     "draft",
     # One site's data.
     "repeated-identifier",
+    "shared-persons",
+    "tiny-sites",
     "outgrown-offer",
     "data-unfit",
     "data-unchecked",
@@ -85,7 +87,7 @@ WarningCode = Literal[
     "recorded",
 ]
 
-NoteCode = Literal["not-adjusted-for-site", "counting", "new-table", "task-remark"]
+NoteCode = Literal["not-adjusted-for-site", "counting", "one-site", "new-table", "task-remark"]
 """How to read an answer, or what a command has found. A sound study can have these."""
 
 Code = DangerCode | WarningCode | NoteCode
@@ -166,6 +168,10 @@ class Notice:
     def snippet_lines(self) -> list[str]:
         """The snippet, indented for a terminal."""
         return [f"    {line}" for line in self.snippet]
+
+    def reworded(self, reword: Callable[[str], str]) -> "Notice":
+        """Return it with its texts adapted, such as to an interface without flags."""
+        return replace(self, sentence=reword(self.sentence), detail=reword(self.detail), remedy=reword(self.remedy))
 
     def to_json(self) -> dict[str, Any]:
         """Return it as an entry of a field `notices`."""

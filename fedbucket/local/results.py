@@ -38,6 +38,7 @@ from fedbucket.report.lines import day, privacy_of
 from fedbucket.results.stored_notices import read_notices, store_notices
 from fedbucket.runs.folder import FederationFolder, RunFolder
 from fedbucket.runs.journal import is_measurable, read_rounds
+from fedbucket.runs.site_notices import list_site_notices
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +81,8 @@ def write_results(
         summary |= count_local_rows(federation, run, finished.round)
     if ending.learned and not settings.uses_sums:
         summary |= measure_gradients(pool, settings, finished.round) | {"near_constant": is_near_constant(summary)}
-    own_notices = (*federation.notices, *_check_tasks(federation, pool))
+    site_notices = list_site_notices(settings, federation.local.rows_without_site, federation.local.sites_per_person)
+    own_notices = (*federation.notices, *site_notices, *_check_tasks(federation, pool))
     if own_notices:
         summary |= store_notices([*own_notices, *read_notices(summary)])
     if (best := find(run.parent, str(keys.Best(settings.name)), Best)) is not None:

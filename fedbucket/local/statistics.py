@@ -29,10 +29,12 @@ from fedbucket.local.progress import Progress
 from fedbucket.report.bucket import read_bucket
 from fedbucket.report.page import render
 from fedbucket.report.recorded import Recorded
+from fedbucket.results.stored_notices import read_notices, store_notices
 from fedbucket.runs.export import write_data
 from fedbucket.runs.folder import FederationFolder, LocalSettings, RunFolder, read_folder
 from fedbucket.runs.journal import read_rounds
 from fedbucket.runs.lock import lock_run
+from fedbucket.runs.site_notices import list_site_notices
 from fedbucket.scaffold.section import replaced
 from fedbucket.tables.normalising import match_name
 
@@ -134,7 +136,7 @@ def describe(
     run = RunFolder(home / study.settings.name)
     result = _result(run.parent, study, table)
     result |= {"federation": f"{folder.settings.name}-counts", "scratch_ledgers": scratch}
-    recorded = _record_local_run(run, study, result)
+    recorded = _record_local_run(run, study, result, folder.local)
     page = _write_result(recorded, home)
     if table != study.table:
         federation.write_text(replaced(federation.read_text(encoding="utf-8"), table), encoding="utf-8")
@@ -169,7 +171,7 @@ def describe_published(parent: Store, federation: str, out: Path) -> Statistics:
     return Statistics(result, recorded, _write_result(recorded, out), None)
 
 
-def _record_local_run(run: RunFolder, study: Counting, content: dict[str, Any]) -> Recorded:
+def _record_local_run(run: RunFolder, study: Counting, content: dict[str, Any], local: LocalSettings) -> Recorded:
     """Write the study's summary.json, with the federation's labels and order of columns, and return it."""
     summary, _ = read_bucket(run.parent, study.settings.name)
     if "statistics" in summary:
@@ -180,6 +182,9 @@ def _record_local_run(run: RunFolder, study: Counting, content: dict[str, Any]) 
     for name, column in study.table.columns.items():
         table["columns"][name] |= column.model_dump(mode="json", include={"label"})
     summary |= {"name": content["federation"], "source": None}
+    notices = list(list_site_notices(study.settings, local.rows_without_site, local.sites_per_person))
+    if notices:
+        summary |= store_notices([*notices, *read_notices(summary)])
     run.summary.write_text(json.dumps(summary, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
     return Recorded(summary, read_rounds(run.rounds), {})
 

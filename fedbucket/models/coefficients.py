@@ -1,9 +1,12 @@
 """The coefficient table and survival curves of a regression, as a summary records them."""
 
-from typing import Literal
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator
 
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.notices import Notice
+from fedbucket.results.rows import Rows
 from fedbucket.wording import sentence
 
 Ratio = Literal["odds ratio", "rate ratio", "hazard ratio"]
@@ -55,6 +58,10 @@ class SiteEstimate(Document):
     problem: str | None = None
 
 
+def _as_rows(records: tuple[Any, ...]) -> Rows[Any]:
+    return Rows(records)
+
+
 class Estimates(Document):
     """The results of a regression.
 
@@ -74,9 +81,9 @@ class Estimates(Document):
     cases: int | None
     problem: str | None
     withheld: str | None
-    coefficients: tuple[Coefficient, ...]
+    coefficients: Annotated[tuple[Coefficient, ...], AfterValidator(_as_rows)]
     grouped_by: str | None
-    curves: tuple[CurvePoint, ...]
+    curves: Annotated[tuple[CurvePoint, ...], AfterValidator(_as_rows)]
     notes: tuple[str, ...]
     log_likelihood: float | None = None
     deviance: float | None = None

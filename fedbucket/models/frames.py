@@ -1,14 +1,18 @@
 """A data frame as the text that a CSV file of it would hold, so that both are parsed by the same code."""
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import date, datetime, time
 from numbers import Real
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric, Table
+from fedbucket.extras import require_extra
+from fedbucket.files import private_scratch
 from fedbucket.tables.cells import number
 from fedbucket.tables.parsing import parse_raw
 from fedbucket.tables.raw import RawColumn, count_days, typed_text
@@ -19,7 +23,7 @@ _ROWS = 50_000  # of a block
 
 
 def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
-    """Yield the model's input columns of a pandas frame, or of a mapping from names to columns, some rows at a time.
+    """Yield the model's input columns of a data frame, or of a mapping from names to columns, some rows at a time.
 
     Raises:
         TaskError: it has no named columns, lacks one, or its columns differ in length.
@@ -36,7 +40,28 @@ def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
         yield block if table.version == 1 else parse_raw(table.columns, raw, FileFormat())
 
 
+@contextmanager
+def open_as_file(table: Any, argument: str) -> Iterator[str | Path]:
+    """Yield a path as it is, and a data frame as a private file that lasts for the block."""
+    if isinstance(table, str | Path):
+        yield table
+        return
+    require_extra("parquet")
+    from fedbucket.tables.data_frames import format_frame
+
+    with private_scratch() as scratch:
+        (scratch / argument).write_bytes(format_frame(table, argument))
+        try:
+            yield scratch / argument
+        except TaskError as error:
+            raise TaskError(str(error).replace(str(scratch / argument), argument)) from None
+
+
 def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
+    if not hasattr(frame, "keys") and hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema"):
+        import pyarrow
+
+        frame = pyarrow.table(frame).to_pydict()
     if not hasattr(frame, "keys"):
         raise TaskError(f"expected a data frame or a dict of columns, got {type(frame).__name__}")
     labels = list(frame.keys())

@@ -134,11 +134,11 @@ class TableModel:
         """Whether `at_horizon` needs a site's own table."""
         return False
 
-    def at_horizon(self, horizon: float, own_rows: str | Path | None = None) -> "TableModel":
+    def at_horizon(self, horizon: float, own_rows: Any = None) -> "TableModel":
         """Return the survival model that predicts the risk of an event up to `horizon`, instead of hazard ratios.
 
         Args:
-            own_rows: your site's table. A Cox model, fitted without privacy, takes its baseline hazard from it.
+            own_rows: your site's table: a path or a frame. An exact Cox model takes its baseline hazard from it.
 
         Raises:
             TaskError: it is no survival model, the horizon lies beyond the data, or `own_rows` is needed.
@@ -246,7 +246,8 @@ class TableModel:
         outputs = [self.score_block(block, check) for block in frame_blocks(self.table, frame)]
         if not allow_out_of_range:
             check.refuse_mismatch("the data frame", "allow_out_of_range=True")
-        if notes := check.list_notes():
+        notes = [*check.list_notes(), *(str(notice) for notice in self.notices if notice.code == "mean-intercept")]
+        if notes:
             warnings.warn("\n".join(notes), stacklevel=3)
         return np.concatenate([np.empty((0, len(self.classes) or 1)), *outputs])
 

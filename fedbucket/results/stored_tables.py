@@ -1,15 +1,22 @@
 """Tables with every digit, as a summary stores them and a CSV file holds them, and their form for a reader."""
 
 import json
+import math
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, TypeVar
 
 from pydantic import Field
 
 from fedbucket.exchange.documents import Document
+from fedbucket.extras import own_errors
 from fedbucket.results.exhibits import Axis, DotPlot, Exhibit, Figure, LinePlot, Mark, Point, Row, Series, Table
+from fedbucket.results.intervals import Estimate
 from fedbucket.results.rounding import NOT_GIVEN, format_significant
 
+if TYPE_CHECKING:
+    from pandas import DataFrame
+
+ESTIMATE_COLUMNS = ("term", "estimate", "low", "high", "p")
 Cell = str | int | float | None
 _Parsed = TypeVar("_Parsed", bound=Document)
 _MOST_BARS = 20
@@ -21,6 +28,16 @@ class DataTable(NamedTuple):
     name: str
     columns: Sequence[str]
     rows: Sequence[Sequence[Any]]
+
+    def frame(self) -> "DataFrame":
+        """Return it as a pandas data frame. A figure that is missing or withheld is NaN."""
+        with own_errors("pandas"):
+            from pandas import DataFrame
+        rows = [[math.nan if cell is None else cell for cell in row] for row in self.rows]
+        return DataFrame(rows, columns=list(self.columns))
+
+    def _repr_html_(self) -> str:
+        return f'<div class="tex2jax_ignore mathjax_ignore">{self.frame().to_html(index=False, max_rows=60)}</div>'
 
 
 class ResultTable(Document):
@@ -90,3 +107,9 @@ def _format_cell(cell: Cell) -> str:
     if cell is None:
         return NOT_GIVEN
     return format_significant(cell) if isinstance(cell, float) else str(cell)
+
+
+def tabulate_estimates(estimates: Mapping[str, Estimate | None]) -> DataTable:
+    """Return figures without p-values, by their terms. None is a figure that is withheld."""
+    rows = [(term, each.value, *each.ends, None) if each else (term, *[None] * 4) for term, each in estimates.items()]
+    return DataTable("estimates", ESTIMATE_COLUMNS, rows)

@@ -37,6 +37,7 @@ class StudyResult:
         methods: the sentences of the methods paragraph.
         estimates: the model's metrics on held-out rows, by which runs are compared.
         data: the same numbers with every digit, one table per CSV file.
+        main_figures: those behind the answer, unless they are `estimates`. Its columns start as `ESTIMATE_COLUMNS`.
         last_stage: what the flow of rows calls those that were used.
     """
 
@@ -52,6 +53,7 @@ class StudyResult:
     last_stage: str = "Analysed"
     flow: Flow | None = None
     privacy: Privacy | None = None
+    main_figures: DataTable | None = None
 
     @property
     def warnings(self) -> tuple[str, ...]:

@@ -3,7 +3,7 @@
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from fedbucket.exchange.errors import RunStopped
+from fedbucket.exchange.errors import RequestError, RunStopped
 from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.model_file import PERSONALIZED
 from fedbucket.exchange.public import newest_model
@@ -14,7 +14,8 @@ from fedbucket.models.table_model import TableModel
 from fedbucket.report.ending import explain_no_answer
 from fedbucket.report.recorded import Recorded
 from fedbucket.runs import export
-from fedbucket.runs.lookup import parent_bucket, recorded, run_path
+from fedbucket.runs.lookup import model_file, parent_bucket, recorded, run_path
+from fedbucket.runs.table_models import find_table_model
 
 
 def export_publication(found: Recorded, form: str, out: Path) -> list[Path]:
@@ -26,6 +27,37 @@ def export_publication(found: Recorded, form: str, out: Path) -> list[Path]:
     if not paths:
         raise RunStopped(f"{found.run.name} has no figure: `--to docx` writes its methods")
     return paths
+
+
+def export_by_suffix(found: Recorded, run: str, federation: str | None, out: Path) -> None:
+    """Write the file that `Run.export` describes."""
+    if out.suffix == ".docx":
+        export_publication(found, "docx", out)
+    elif not out.suffix:
+        out.mkdir(parents=True, exist_ok=True)
+        export.to_csv(found, out)
+        export.to_svg(found, out)
+    else:
+        content = _format_file(found, run, federation, out.suffix)
+        out.parent.mkdir(parents=True, exist_ok=True)
+        with replacing(out) as draft:
+            draft.write_bytes(content)
+
+
+def _format_file(found: Recorded, run: str, federation: str | None, suffix: str) -> bytes:
+    if suffix == ".safetensors":
+        return model_file(run, federation)
+    if suffix == ".html":
+        from fedbucket.report.page import render  # imports Jinja
+
+        return render(found.summary, found.rounds).encode()
+    if suffix == ".onnx":
+        from fedbucket.models.onnx_export import to_onnx  # imports onnx
+
+        model = find_table_model(run, federation)
+        model.require_fitted(found.run.name)
+        return to_onnx(model, None)
+    raise RequestError("path", f"expected .docx, .html, .safetensors, .onnx, or a folder for CSV and SVG, got {suffix}")
 
 
 def find_recorded_task(run: str, federation: str | None) -> Path | None:

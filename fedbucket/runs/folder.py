@@ -51,6 +51,7 @@ class LocalSettings(Document):
         keep_bytes: the disk space for a run's updates. Beyond it, those of the earliest rounds are removed.
         baseline_train: the baselines' training settings; None uses the federation's.
         file: the format of `test`, as in a client.toml.
+        rows_without_site, sites_per_person: what `new` found when it divided a table. Results warn of them.
     """
 
     test: str | None = None
@@ -59,6 +60,8 @@ class LocalSettings(Document):
     keep_bytes: Count = 2_000_000_000
     baseline_train: TrainSettings | None = None
     file: FileFormat | None = None
+    rows_without_site: Count | None = None
+    sites_per_person: Count = 1
 
 
 @dataclass(frozen=True)

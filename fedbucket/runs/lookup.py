@@ -11,6 +11,7 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import AccessDenied, NotFound, RunStopped, SettingsError
 from fedbucket.exchange.public import list_federations, newest_model, read_settings
 from fedbucket.exchange.stores import ANY_SIZE, PrunableStore, Store, exists, open_store
+from fedbucket.learners.proposals.options import FittedModel
 from fedbucket.report.bucket import read_bucket
 from fedbucket.report.recorded import Recorded
 from fedbucket.results.scores import Scores, together
@@ -165,3 +166,17 @@ def require_newest_model(store: Store, federation: str) -> int:
     else:
         reason = "the study has not started. `fedbucket status` shows who has approved it"
     raise NotFound(f"{federation} in {store.url} has no model yet: {reason}")
+
+
+def find_fitted_model(source: str) -> FittedModel:
+    """Return the model of a run, or the one in a file. The clients of a file are known if it is a run's final model."""
+    path = Path(source)
+    if not path.is_file():
+        return FittedModel(model_file(source), _list_clients(source))
+    data, folder = path.read_bytes(), str(path.parent)
+    is_of_run = (path.parent / "summary.json").exists() and model_file(folder) == data
+    return FittedModel(data, _list_clients(folder) if is_of_run else None)
+
+
+def _list_clients(run: str) -> list[str]:
+    return sorted(entry["id"] for entry in recorded(run).summary["settings"]["client"])

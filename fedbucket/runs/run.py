@@ -1,16 +1,15 @@
 """`Run`, which `fedbucket.open` returns: a run's records as plain objects and as pandas data frames."""
 
 import warnings
-from collections.abc import Iterator
-from dataclasses import asdict
+from collections.abc import Callable, Iterator
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 from numpy.typing import NDArray
 
 from fedbucket.exchange import keys
-from fedbucket.exchange.documents import Document, sha256
+from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.endings import AS_INTENDED, ending
 from fedbucket.exchange.errors import RunStopped, TaskError
 from fedbucket.exchange.records import Receipt
@@ -20,40 +19,11 @@ from fedbucket.exchange.weights import layout
 from fedbucket.extras import own_errors
 from fedbucket.report.facts import ReportedRound
 from fedbucket.report.measurements import Account, Measurement, accounts, measurements
+from fedbucket.results.rows import Rows
+from fedbucket.runs.export_files import export_by_suffix
 from fedbucket.runs.loading import Source, load_model
 from fedbucket.runs.lookup import model_file, parent_bucket, recorded, run_path
-
-if TYPE_CHECKING:
-    from pandas import DataFrame
-
-Row = TypeVar("Row", bound=ReportedRound | Measurement | Account | Receipt)
-
-
-class Rows(tuple[Row, ...]):
-    """A tuple of records of one type, which converts to a data frame.
-
-    Example:
-        last_round = run.rounds[-1]
-    """
-
-    __slots__ = ()
-
-    def frame(self) -> "DataFrame":
-        """Return the rows as a pandas data frame with one column per field; raises FedbucketError without pandas.
-
-        Example:
-            run.metrics.frame().query("name == 'test/auc'")
-        """
-        with own_errors("pandas"):
-            from pandas import DataFrame
-        return DataFrame([_as_dict(row) for row in self])
-
-
-def _as_dict(row: Any) -> dict[str, Any]:
-    if isinstance(row, Document):
-        return row.model_dump()
-    fields: dict[str, Any] = row._asdict() if hasattr(row, "_asdict") else asdict(row)
-    return fields
+from fedbucket.runs.result import Result
 
 
 class Run:
@@ -63,6 +33,7 @@ class Run:
         place: its folder, its name under runs/, the URL of a parent bucket, or a client.toml.
         federation: the federation's name, if the bucket holds several.
         tasks: the task functions that it was run with, if any.
+        reword: adapts the text of its notices.
 
     Attributes:
         place: as given.
@@ -73,7 +44,15 @@ class Run:
         print(run.ending, run.ledger.frame())
     """
 
-    def __init__(self, place: str, federation: str | None = None, tasks: Source | None = None) -> None:
+    def __init__(
+        self,
+        place: str,
+        federation: str | None = None,
+        tasks: Source | None = None,
+        *,
+        reword: Callable[[str], str] = str,
+    ) -> None:
+        self._reword = reword
         self.place, self._federation, self._tasks = place, federation, tasks
         with own_errors():
             self._recorded = recorded(place, federation)
@@ -81,6 +60,31 @@ class Run:
 
     def __repr__(self) -> str:
         return f"<fedbucket.Run {self.summary['name']!r}: {self.ending}>"
+
+    def _repr_html_(self) -> str:
+        return self.result._repr_html_()
+
+    @cached_property
+    def result(self) -> Result:
+        """The answer, its notices, and its tables as numbers.
+
+        Example:
+            run.result.estimates.frame()
+        """
+        with own_errors():
+            return Result(self._recorded, self._reword)
+
+    def export(self, path: str | Path) -> Path:
+        """Write what the suffix asks for: .docx for a paper, .html for the report, .safetensors or .onnx for the model.
+
+        Without a suffix, `path` is a folder for every table as CSV and every figure as SVG.
+
+        Example:
+            run.export("paper.docx")
+        """
+        with own_errors():
+            export_by_suffix(self._recorded, self.place, self._federation, Path(path))
+        return Path(path)
 
     @property
     def finished(self) -> bool:
@@ -193,11 +197,14 @@ class Run:
                 yield Receipt.from_bytes(store.read(info.key), info.key)
 
 
+def require_learning(run: Run) -> None:
+    """Raise RunStopped if a finished run has averaged nothing."""
+    if run.summary["exit_status"] != AS_INTENDED and not any(each.cohort for each in run.rounds):
+        raise RunStopped(run.summary["warning"] or run.ending)
+
+
 def warn_of_ending(run: Run) -> None:
     """Warn if a finished run did not end as intended; raises RunStopped if nothing was learned."""
-    if run.summary["exit_status"] == AS_INTENDED:
-        return
-    message = run.summary["warning"] or run.ending
-    if not any(each.cohort for each in run.rounds):
-        raise RunStopped(message)
-    warnings.warn(message, stacklevel=3)
+    require_learning(run)
+    if run.summary["exit_status"] != AS_INTENDED:
+        warnings.warn(run.summary["warning"] or run.ending, stacklevel=3)

@@ -27,6 +27,8 @@ def section(table: Table, ignored: Mapping[str, str] | None = None) -> str:
         lines.append(f"{_LEARNED}learned = {_list(table.learned)}")
     for name, own in table.sections.items():
         lines += _format_section(f"table.{name}", own.model_dump(mode="json", exclude_none=True))
+    if table.baseline is not None:
+        lines += _format_section("table.baseline", table.baseline.model_dump(mode="json", exclude_none=True))
     for name, by_column in (("include", table.include), ("columns", table.columns)):
         if by_column:
             lines += ["", f"[table.{name}]"]

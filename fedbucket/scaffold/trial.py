@@ -1,26 +1,21 @@
 """`fedbucket new --from`: write a federation with one client per data file, ready to run on this machine."""
 
-import os
-import re
-import tempfile
 import tomllib
-import unicodedata
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
-from fedbucket.client.data import data_source
 from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.exchange.errors import RequestError, SettingsError, TaskError
 from fedbucket.exchange.settings import FederationSettings, FileFormat, Table, check_identifier, validate
-from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.proposals.defaults import DEADLINE, can_mask, choose_epsilon, choose_methods, choose_unit
 from fedbucket.learners.proposals.labels import add_labels, describe_changed_units
 from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.scaffold import fill
+from fedbucket.scaffold.column_choice import narrow_columns
 from fedbucket.scaffold.left_out import note_left_out_rows
 from fedbucket.scaffold.protection import (
     DEFAULT_EPSILON,
@@ -31,11 +26,13 @@ from fedbucket.scaffold.protection import (
     write_keys,
 )
 from fedbucket.scaffold.section import section
+from fedbucket.scaffold.trial_sites import OneTable, SiteData, TrialSites, find_sites, open_tables
 from fedbucket.tables.checking import Checked, check
 from fedbucket.tables.file_section import format_declaration, toml_value
 from fedbucket.tables.fitness import list_losses
 from fedbucket.tables.image_folders import has_images
 from fedbucket.tables.inclusion import with_criteria
+from fedbucket.tables.persons import count_sites_per_person
 from fedbucket.tables.proposal import Proposal
 from fedbucket.tables.sites import Sites
 from fedbucket.tables.sources import Source
@@ -52,12 +49,17 @@ class Trial:
     Attributes:
         files: their content, by their paths in the folder.
         private_keys: each client's masking key.
+        rows: the size of each client's table.
+        sites_per_person: the most sites that one person is at. Identifiers of separate files are not compared.
     """
 
     folder: Path
     proposal: Proposal
     files: Mapping[str, bytes] = field(repr=False)
     private_keys: Mapping[str, str] = field(repr=False)
+    sites: TrialSites
+    rows: Mapping[str, int]
+    sites_per_person: int
 
     @property
     def settings(self) -> FederationSettings:
@@ -68,7 +70,14 @@ class Trial:
     def write(self) -> list[Path]:
         """Create the folder, and return its files; raises SettingsError if it exists."""
         _require_new(self.folder)
-        return [*_write_files(self.folder, self.files), *write_keys(self.folder / "clients", self.private_keys)]
+        written = [*_write_files(self.folder, self.files), *write_keys(self.folder / "clients", self.private_keys)]
+        return written + self.sites.write_rows(self.folder)
+
+    def write_draft(self) -> list[Path]:
+        """Create the folder with only what `fedbucket start` reads; raises SettingsError if it exists."""
+        _require_new(self.folder)
+        shared = {name: each for name, each in self.files.items() if not name.startswith(("clients/", "local.toml"))}
+        return _write_files(self.folder, shared)
 
 
 def federation_from(
@@ -114,7 +123,7 @@ def write_federation(
 
 def draft_trial(
     path: Path,
-    files: Sequence[Path | str],
+    files: SiteData,
     request: ModelRequest,
     scope: Scope,
     epsilon: float | None = None,
@@ -127,22 +136,23 @@ def draft_trial(
     """
     check_identifier(path.name)
     _require_new(path)
-    clients = _name_clients(files)
-    with tempfile.TemporaryDirectory() as cache:
-        sites = Sites([data_source(Path(), file, Path(cache)) if isinstance(file, str) else file for file in files])
+    if isinstance(files, OneTable) and request.reads_images and not getattr(request, "text", None):
+        raise RequestError("site" if files.site else "sites", "images are not divided: give one folder per site")
+    found = find_sites(files, scope.person)
+    clients = {name: name if found.ids else str(table) for name, table in found.tables.items()}
+    with open_tables(found.tables) as sites:
         proposal = _propose(sites, request, scope.matched_with(sites.names))
         sources = dict(zip(clients, sites.sources, strict=True))
         checked = {client: _check_site(client, source, proposal.table) for client, source in sources.items()}
         proposal = note_left_out_rows(proposal, sources, checked)
+        persons = proposal.persons if found.ids else None
+        sites_per_person = count_sites_per_person(sites.sources, persons.column) if persons else 1
     model = proposal.table.model
     epsilon = (epsilon or choose_epsilon(model)) if scope.is_private else None
     unit = choose_unit(scope.is_private and bool(proposal.table.person), model)
     examples = {name: declared_examples(file, checked[name], proposal.table, unit) for name, file in clients.items()}
     table = request.adapt_to_roster(proposal.table, examples, scope.is_private)
-    doubtful = dict(proposal.doubtful)
-    for name, doubt in _describe_copies(checked, table).items():
-        doubtful[name] = f"{doubtful[name]}. It also {doubt}" if name in doubtful else doubt
-    proposal = replace(proposal, table=table, doubtful=doubtful)
+    proposal = _doubt_copies(replace(proposal, table=table), checked)
     is_masked = _choose_masks(masked, len(clients), table)
     private_keys, public_keys = generate_keys(list(clients)) if is_masked else ({}, {})
     rounds = request.count_rounds(table, scope.is_private)
@@ -159,18 +169,42 @@ def draft_trial(
         federation = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
     contents = {
         "federation.toml": federation,
-        "local.toml": fill("table-additive-local.toml" if table.uses_sums else "table-local.toml"),
+        "local.toml": _format_local(table, found.rows_without_site, sites_per_person),
     }
-    for client, file in clients.items():
-        data = file if in_bucket(str(file)) else os.path.relpath(Path(file).resolve(), path.resolve() / "clients")
-        # Risks in another unit are never accepted unasked: those below 1 would count as they are.
-        lost = [name for name, _ in list_losses(checked[client], table) if name != table.risk_column]
-        doubt = f"loses a class or most of its values at {client}, whose client.toml accepts that"
-        proposal = replace(proposal, doubtful=dict.fromkeys(lost, doubt) | dict(proposal.doubtful))
-        declaration = format_declaration(_complete_declaration(sources[client], table, lost))
-        text = format_client(settings, client, toml_value(data))
-        contents[f"clients/{client}.toml"] = text + (declaration and f"\n# How this file is written.\n{declaration}")
-    return Trial(path, proposal, {name: text.encode() for name, text in contents.items()} | request.files, private_keys)
+    for client, source in sources.items():
+        proposal, declaration = _declare_file(proposal, client, source, checked[client])
+        data = toml_value(found.locate(client, path))
+        contents[f"clients/{client}.toml"] = format_client(settings, client, data) + declaration
+    encoded = {name: text.encode() for name, text in contents.items()} | request.files
+    rows = {client: each.rows for client, each in checked.items()}
+    return Trial(path, proposal, encoded, private_keys, found, rows, sites_per_person)
+
+
+def _doubt_copies(proposal: Proposal, checked: Mapping[str, Checked]) -> Proposal:
+    doubtful = dict(proposal.doubtful)
+    for name, doubt in _describe_copies(checked, proposal.table).items():
+        doubtful[name] = f"{doubtful[name]}. It also {doubt}" if name in doubtful else doubt
+    return replace(proposal, doubtful=doubtful)
+
+
+def _declare_file(proposal: Proposal, client: str, source: Source, checked: Checked) -> tuple[Proposal, str]:
+    """Return the proposal with a doubt about each column that a client loses, and that client's `[file]` section."""
+    table = proposal.table
+    # Risks in another unit are never accepted unasked: those below 1 would count as they are.
+    lost = [name for name, _ in list_losses(checked, table) if name != table.risk_column]
+    doubt = f"loses a class or most of its values at {client}, whose client.toml accepts that"
+    declaration = format_declaration(_complete_declaration(source, table, lost))
+    doubted = replace(proposal, doubtful=dict.fromkeys(lost, doubt) | dict(proposal.doubtful))
+    return doubted, declaration and f"\n# How this file is written.\n{declaration}"
+
+
+def _format_local(table: Table, rows_without_site: int, sites_per_person: int) -> str:
+    heading, *others = fill("table-additive-local.toml" if table.uses_sums else "table-local.toml").split("\n")
+    if rows_without_site:
+        others.insert(0, f"rows_without_site = {rows_without_site}  # left out when the table was divided")
+    if sites_per_person > 1:
+        others.insert(0, f"sites_per_person = {sites_per_person}    # the most sites that have the same identifier")
+    return "\n".join([heading, *others])
 
 
 def _choose_masks(masked: bool | None, clients: int, table: Table) -> bool:
@@ -202,7 +236,10 @@ def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> Proposal:
     folders = [] if request.reads_images else [Path(file) for file in sites.files if Path(file).is_dir()]
     for folder in filter(has_images, folders):
         raise TaskError(f"{folder}: expected tables, got images: add --images, or move them out of the folder")
+    narrow_columns(sites, request, scope)
     proposal = request.propose_from_files(sites, scope)
+    if scope.task not in (None, proposal.table.task):
+        raise RequestError("task", f"this kind of study reads {proposal.table.target!r} for a {proposal.table.task}")
     table = proposal.table.model_copy(update=choose_methods(proposal.table.model, proposal.table.version))
     if scope.include and not table.uses_sums:
         raise RequestError("include", f"the {table.model} model takes no criteria: choose another, or filter the files")
@@ -272,27 +309,6 @@ def _complete_declaration(source: Source, table: Table, accepted: Sequence[str])
     columns = {name: own for name, own in source.declared.columns.items() if name in table.columns}
     columns |= {name: source.declared.column(name).model_copy(update={"accept": True}) for name in accepted}
     return source.declared.model_copy(update={"columns": columns})
-
-
-def _name_clients(files: Sequence[Path | str]) -> dict[str, Path | str]:
-    """Return the files by the ids of their clients: their own names or, where those are equal, their folders'."""
-    paths = [PurePosixPath(str(file) if in_bucket(str(file)) else Path(file).resolve().as_posix()) for file in files]
-    if twice := [file for file, path in zip(files, paths, strict=True) if paths.count(path) > 1]:
-        raise SettingsError(str(twice[0]), ["expected each file once: its rows would count twice"])
-    stems = [_make_id(re.sub(r"(\.\w+)?(\.(gz|bz2|xz|zip))?$", "", Path(file).name)) for file in files]
-    found: dict[str, Path | str] = {}
-    for number, (file, path, stem) in enumerate(zip(files, paths, stems, strict=True), start=1):
-        folders = (part for part in reversed(path.parent.parts) if not all(part in each.parts for each in paths))
-        client = stem if stems.count(stem) == 1 else _make_id(next(folders, ""))
-        while not client or client in found:
-            client, number = f"site-{number}", number + len(files)
-        found[client] = file
-    return found
-
-
-def _make_id(name: str) -> str:
-    letters = "".join(each for each in unicodedata.normalize("NFKD", name.lower()) if not unicodedata.combining(each))
-    return re.sub(r"[^a-z0-9]+", "-", letters).strip("-")[:63].strip("-")
 
 
 def declared_examples(file: Path | str, checked: Checked, table: Table, unit: str) -> int:

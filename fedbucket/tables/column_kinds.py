@@ -39,7 +39,7 @@ _NUMBERED = re.compile(
 )
 
 
-def propose_target(file: Path, name: str, counts: Seen) -> dict[str, Any]:
+def propose_target(file: Path, name: str, counts: Seen, task: str | None = None) -> dict[str, Any]:
     distinct = len(counts.words)
     if distinct < 2:
         only = f"{next(iter(counts.words))!r} in every row" if distinct else "nothing but empty cells"
@@ -47,7 +47,8 @@ def propose_target(file: Path, name: str, counts: Seen) -> dict[str, Any]:
             "target", f"{file}: expected a target with two values or more, {name!r} has {only}: name another"
         )
     numbers = find_number_range(counts)
-    if numbers and (distinct > _MAX_INTEGER_CLASSES or any(number(text) % 1 for text in counts.words)):
+    is_continuous = distinct > _MAX_INTEGER_CLASSES or any(number(text) % 1 for text in counts.words)
+    if numbers and (task == "regression" or (task is None and is_continuous)):
         return {"kind": "numeric", "range": numbers}
     if distinct > MAX_CLASSES:
         raise RequestError(

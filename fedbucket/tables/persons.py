@@ -134,12 +134,22 @@ def count_persons(files: Sequence[str | Path], column: str) -> Persons:
     """Return how the rows of the files belong to the persons in `column`."""
     rows: list[int] = []
     for file in files:
-        rows_per_person: Counter[str] = Counter()
-        for block in read_raw(file, [column]):
-            cells = parse_identifiers(block.columns[column])
-            rows_per_person.update(map(cells.keys.__getitem__, cells.key_indices.tolist()))
-        rows += (count for person, count in rows_per_person.items() if person)
+        rows += _count_rows(file, column).values()
     return Persons(column, len(rows), sum(rows), max(rows, default=0))
+
+
+def count_sites_per_person(files: Sequence[str | Path], column: str) -> int:
+    """Return the largest number of files that have the same identifier."""
+    return max(Counter(person for file in files for person in _count_rows(file, column)).values(), default=1)
+
+
+def _count_rows(file: str | Path, column: str) -> Counter[str]:
+    rows_per_person: Counter[str] = Counter()
+    for block in read_raw(file, [column]):
+        cells = parse_identifiers(block.columns[column])
+        rows_per_person.update(map(cells.keys.__getitem__, cells.key_indices.tolist()))
+    del rows_per_person[""]
+    return rows_per_person
 
 
 def describe_repeated_identifiers(sites: Sites, names: Sequence[str]) -> dict[str, str]:

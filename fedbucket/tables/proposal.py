@@ -71,6 +71,7 @@ def propose(
     model: str | None = None,
     person: str | None = None,
     categories: Collection[str] = (),
+    task: str | None = None,
 ) -> Proposal:
     """Return a schema for the columns that all `files` have.
 
@@ -79,6 +80,7 @@ def propose(
         model: the value of `table.model`; None takes "logistic" or "linear", whichever fits the target.
         person: the column that identifies a person; None searches for one, and "" takes none.
         categories: inputs whose values are codes, even if they look like numbers or dates.
+        task: "classification" or "regression"; None lets the target's values decide.
 
     Raises:
         TaskError: a file is not a table, or there is no usable target or input.
@@ -93,7 +95,7 @@ def propose(
     refuse_data_as_header(files[0], counts)
     counts.pop(person or "", None)
     classes = counts.pop(target)
-    target_column = propose_duration(sites, target, classes) or propose_target(files[0], target, classes)
+    target_column = propose_duration(sites, target, classes) or propose_target(files[0], target, classes, task)
     target_column.pop("missing", None)
     proposed = {name: _propose_input(sites, name, each, name in categories) for name, each in counts.items()}
     ignored = {name: reason for name, reason in proposed.items() if isinstance(reason, str)}

@@ -80,6 +80,17 @@ class Sites:
         """Return each file's counts of a column's texts."""
         return [detection.survey.values[local_name] for detection, local_name in self._locate(name)]
 
+    def names_site(self, name: str) -> bool:
+        """Return whether a column has one value in each file, and another in each."""
+        levels = [set(map(level_key, texts)) for texts in self.values(name)]
+        is_constant = all(len(own) == 1 for own in levels) and max(each.survey.rows for each in self.detections) > 1
+        return is_constant and len(set().union(*levels) - {""}) == len(self.files) > 1
+
+    def leave_out(self, name: str, reason: str) -> None:
+        """Move a column from `names` to `partial`."""
+        self.names.remove(name)
+        self.partial[name] = reason
+
     def is_sampled(self, name: str) -> bool:
         """Return whether `values` counts only some rows of a column."""
         return any(local_name in detection.survey.sampled for detection, local_name in self._locate(name))

@@ -36,3 +36,11 @@ def test_the_notebook_runs_in_an_empty_folder(tmp_path: Path) -> None:
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=PATIENCE)
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "runs" / "own" / "report.html").exists()
+
+
+@pytest.mark.lengthy
+def test_the_notebook_of_a_data_frame_runs_without_pytorch(tmp_path: Path) -> None:
+    source = program(NOTEBOOK.with_name("data-frame.ipynb")) + "\nimport sys; assert 'torch' not in sys.modules"
+    done = subprocess.run([sys.executable, "-c", source], cwd=tmp_path, capture_output=True, timeout=PATIENCE)
+    assert done.returncode == 0, done.stderr.decode()
+    assert sorted(path.name for path in tmp_path.rglob("*")) == ["draft", "federation.toml", "paper.docx"]

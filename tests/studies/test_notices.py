@@ -122,8 +122,11 @@ def test_stored_notices_keep_their_type_and_those_of_other_versions_their_text()
 TASK = {
     "model": "logistic",
     "task": "classification",
-    "target": "ill",
-    "columns": {"ill": {"kind": "category", "levels": ["no", "yes"]}, "age": {"kind": "numeric", "range": [0, 100]}},
+    "target": "sick",
+    "columns": {
+        "sick": {"kind": "category", "levels": ["no", "yes"]},
+        "smoker": {"kind": "category", "levels": ["no", "yes"]},
+    },
 }
 TERMS = {
     "per-site": {"table": COUNT | {"per_site": True}},

@@ -18,6 +18,7 @@ from fedbucket.models.explanation import Explanation
 from fedbucket.models.table_model import TableModel, check_tensors
 from fedbucket.results.stored_notices import store_notices
 from fedbucket.tables.columns import Parsed
+from fedbucket.wording import make_id
 
 if TYPE_CHECKING:
     from fedbucket.models.onnx_graph import Graph
@@ -74,6 +75,8 @@ class AdditiveTableModel(TableModel):
         if not self.sites:
             return self
         notices = self._list_study_notices()
+        if client not in self.sites and make_id(str(client)) in self.sites:
+            client = make_id(str(client))
         if client not in self.sites:
             sentence = f"The model was fitted without rows of {client} and predicts for the average site."
             notices.append(Notice("mean-intercept", sentence, remedy="Validate it on that site's rows first."))

@@ -7,6 +7,7 @@ from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD
 
 MECHANISM = "ornstein-uhlenbeck"
 DELTA = 1e-5
+LARGEST_EPSILON = 100
 CLIP_NORM = 1.0
 DEADLINE = "2h"
 FEWEST_MASKED = 3  # clients: of two, each could subtract its own update from the sum

@@ -50,9 +50,9 @@ class PredictionRequest(ModelRequest):
 
     def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
         self._check_privacy(scope)
-        proposal = propose(sites, scope.target, self.model or DEFAULT_MODEL, scope.person)
+        proposal = propose(sites, scope.target, self.model or DEFAULT_MODEL, scope.person, task=scope.task)
         if self.model is None and _is_too_wide(proposal.table):
-            proposal = propose(sites, scope.target, None, scope.person)
+            proposal = propose(sites, scope.target, None, scope.person, task=scope.task)
         return replace(proposal, table=self._complete(proposal.table.model_dump(mode="json")))
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:

@@ -31,6 +31,8 @@ class Scope:
         labels, units: what results call some columns, and the units of numeric ones. Others keep what they have.
         noun: what results call one row, such as "patient" or "child/children".
         event_level: the one of the target's two levels that is the event. `matched_with` takes it from `target`.
+        columns: the only inputs to take from files, for a kind whose request does not list them; None for all.
+        task: "classification" or "regression", instead of what the values of a target in files suggest.
     """
 
     target: str | None = None
@@ -41,6 +43,8 @@ class Scope:
     units: Mapping[str, str] = field(default_factory=dict)
     noun: str | None = None
     event_level: str | None = None
+    columns: Sequence[str] | None = None
+    task: str | None = None
 
     def matched_with(self, names: Collection[str]) -> "Scope":
         """Return the scope with its columns spelled as in `names`."""

@@ -20,7 +20,7 @@ from fedbucket.results.flow import read_counts
 from fedbucket.results.intervals import around
 from fedbucket.results.names import Names, name_level
 from fedbucket.results.rounding import describe_count, format_count, format_significant
-from fedbucket.results.stored_tables import DataTable, parse_field
+from fedbucket.results.stored_tables import ESTIMATE_COLUMNS, DataTable, parse_field
 from fedbucket.results.study import StudyResult
 from fedbucket.wording import sentence, series
 
@@ -53,6 +53,7 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
         details=(tabulate_coefficients(estimates, remarks),) if estimates.coefficients else (),
         methods=(*methods, *_describe_idle_sites(terms)),
         data=(*_list_data(estimates), *forest.list_data(), *([curves.median_data] if curves else [])),
+        main_figures=_tabulate_estimates(estimates),
         last_stage="Analysed for hazard ratios" if table.survival and not table.has_only_curves else "Analysed",
     )
 
@@ -192,3 +193,21 @@ def _list_data(estimates: Estimates) -> Iterator[DataTable]:
         rows = [record.model_dump() for record in records]
         if rows:
             yield DataTable(name, list(rows[0]), [list(row.values()) for row in rows])
+
+
+def _tabulate_estimates(estimates: Estimates) -> DataTable:
+    """Return the coefficients with their ratios, or else the points of the curves."""
+    if not estimates.coefficients and estimates.curves:
+        points = [(each.group, each.survival, each.low, each.high, None, each.time) for each in estimates.curves]
+        return DataTable("estimates", (*ESTIMATE_COLUMNS, "time"), points)
+    further = ["standard_error"]
+    if estimates.ratio:
+        further += ["ratio", "ratio_low", "ratio_high"]
+    if any(each.withheld for each in estimates.coefficients):
+        further.append("withheld")
+    fields = ["term", "estimate", "low", "high", "p_value", *further]
+    rows = [[getattr(each, name) for name in fields] for each in estimates.coefficients]
+    for row, each in zip(rows, estimates.coefficients, strict=True):
+        if each.low is None:  # without its interval, a number would look more reliable than it is
+            row[1:] = [cell if isinstance(cell, str) else None for cell in row[1:]]
+    return DataTable("estimates", (*ESTIMATE_COLUMNS, *further), rows)

@@ -1,7 +1,6 @@
 """A fitted regression as users get it: with its coefficient table, and with risks at a horizon."""
 
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
@@ -17,9 +16,11 @@ from fedbucket.learners.regression.notes import list_warnings
 from fedbucket.learners.regression.status import Status, Withheld, model_tensors
 from fedbucket.models.coefficients import Estimates
 from fedbucket.models.explanation import Explanation
+from fedbucket.models.frames import open_as_file
 from fedbucket.models.table_model import TableModel, check_tensors
 from fedbucket.tables.columns import Columns, Parsed, read_split
 from fedbucket.tables.encoding import Floats
+from fedbucket.wording import make_id
 
 if TYPE_CHECKING:
     from fedbucket.models.onnx_graph import Graph
@@ -105,14 +106,17 @@ class RegressionTableModel(TableModel):
         terms = {columns: (unit * effect,) for columns, effect in self.predictor.split_linear(row).items()}
         return Explanation(_SCALES[family], "a typical number, or the reference level", terms)
 
-    def at_horizon(self, horizon: float, own_rows: str | Path | None = None) -> TableModel:
-        rows = read_split(own_rows, self.table).training if own_rows and self.needs_own_rows else None
-        return self.with_baseline(horizon, rows)
+    def at_horizon(self, horizon: float, own_rows: Any = None) -> TableModel:
+        if own_rows is None or not self.needs_own_rows:
+            return self.with_baseline(horizon, None)
+        with open_as_file(own_rows, "own_rows") as path:
+            return self.with_baseline(horizon, read_split(path, self.table).training)
 
     def with_baseline(self, horizon: float, rows: Columns | None) -> TableModel:
         return replace(self, predictor=self.predictor.at_horizon(horizon, rows), horizon=horizon)
 
     def at_site(self, client: str) -> TableModel:
+        client = client if client in self.predictor.design.sites else make_id(str(client))
         if client not in self.predictor.design.sites:
             return self
         notices = [notice for notice in self.notices if notice != _MEAN_SITE]

@@ -10,7 +10,7 @@ from fedbucket.exchange.settings import FederationSettings
 from fedbucket.results.exhibits import Row, Table
 from fedbucket.results.intervals import Estimate
 from fedbucket.results.rounding import NOT_GIVEN, decimals_for, format_count, format_number, format_significant
-from fedbucket.results.stored_tables import DataTable
+from fedbucket.results.stored_tables import ESTIMATE_COLUMNS, DataTable
 from fedbucket.wording import SPACE
 
 FOUR_FIFTHS = (
@@ -123,6 +123,16 @@ class Baseline(Document):
     def has_rows(self, count: Estimate | None) -> bool:
         """Return whether a line or a group of missing or unlisted values is shown for this count."""
         return count is not None and (count.value if self.consistent else count.ends[0]) >= 0.5
+
+    def to_estimates(self) -> DataTable:
+        """Return one row per line and group, without those of dates, which are no numbers."""
+        rows = []
+        for line in self.lines:
+            term = ": ".join(filter(None, [line.column, line.level or line.statistic]))
+            for group, cell in zip(self.groups, line.cells, strict=True):
+                if not isinstance(cell.value, str):
+                    rows.append((term, cell.value, cell.low, cell.high, None, group, cell.share))
+        return DataTable("estimates", (*ESTIMATE_COLUMNS, "group", "share"), rows)
 
     def without_empty_groups(self) -> "Baseline":
         """Return the table without the groups that have no rows, and without a residual group that may have none."""

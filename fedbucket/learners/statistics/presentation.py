@@ -24,7 +24,7 @@ from fedbucket.results.rounding import (
     format_percent,
     margin_of,
 )
-from fedbucket.results.stored_tables import parse_field, tables_in
+from fedbucket.results.stored_tables import parse_field, tables_in, tabulate_estimates
 from fedbucket.results.study import Answer, StudyResult
 from fedbucket.wording import SPACE, count, sentence, series, some
 
@@ -53,7 +53,14 @@ def present_counts(settings: FederationSettings, summary: Mapping[str, Any]) -> 
     if eligible.persons:
         after = f" of {format_count(around(eligible.persons[ALL_SITES], 0.0))} persons{after}"
     table = _tabulate_eligible(eligible, summary, names)
-    return StudyResult("Count", Answer("", total, after), exhibits=(table,), methods=methods, last_stage="Eligible")
+    return StudyResult(
+        "Count",
+        Answer("", total, after),
+        exhibits=(table,),
+        methods=methods,
+        last_stage="Eligible",
+        main_figures=tabulate_estimates({**eligible.sites, ALL_SITES: eligible.overall}),
+    )
 
 
 def present_statistics(settings: FederationSettings, summary: Mapping[str, Any]) -> StudyResult:
@@ -93,6 +100,7 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
             *(baseline.to_data(name, describe_counting(settings)) for name, baseline in baselines.items()),
             *list_data(overall.differences),
         ),
+        main_figures=shown["baseline"].to_estimates(),
         last_stage="Described",
     )
 

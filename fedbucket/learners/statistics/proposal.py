@@ -1,17 +1,23 @@
-"""The request for a baseline table or a count of eligible rows, on the schema of another study."""
+"""The request for a baseline table or a count of eligible rows."""
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, ClassVar
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Self
 
 from fedbucket.exchange.errors import RequestError
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.settings.models import COUNTS_EPSILON, NEWEST_METHOD, STATISTICS_EPSILON
-from fedbucket.learners.proposals.options import Option
+from fedbucket.learners.proposals.options import FindModel, Option
+from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, change_model
 from fedbucket.learners.statistics.missing_levels import add_missing_levels
 from fedbucket.tables.normalising import match_name
+from fedbucket.tables.persons import find_persons
+from fedbucket.tables.proposal import Proposal, propose
+from fedbucket.tables.sites import Sites
 
 
 @dataclass(frozen=True)
@@ -53,9 +59,23 @@ class StatisticsRequest(ModelRequest):
     by: str | None = None
     per_site: bool = False
 
+    @classmethod
+    def from_options(cls, model: str | None, values: Mapping[str, Any], find_model: FindModel) -> Self:
+        return cls(**{"only_counts": model == "counts", **values})
+
     def check(self, scope: Scope) -> None:
         if self.only_counts and self.by is not None:
             raise RequestError("by", "a count has no groups", related=["only_counts"])
+
+    def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
+        by = [match_name(self.by, sites.names)] if self.by else []
+        proposal = _propose_columns(sites, scope, by)
+        table = self.propose_from_schema(proposal.table, scope)
+        if not scope.is_private and not self.only_counts:
+            table = build_table(add_missing_levels(table.model_dump(mode="json")), {"by": "by"})
+        if scope.target is None:  # then no row is left out for it
+            proposal = replace(proposal, rare=(), unknown=0)
+        return replace(proposal, table=table)
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
         content = change_model(schema.model_dump(mode="json"), "counts" if self.only_counts else "statistics")
@@ -70,3 +90,16 @@ class StatisticsRequest(ModelRequest):
         is_exact = isinstance(content.get("privacy"), dict) and content["privacy"].get("mechanism") == "none"
         if is_exact and content["table"]["model"] == "statistics":
             content["table"] = add_missing_levels(content["table"])
+
+
+def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> Proposal:
+    """Return a schema of all suitable columns. It needs a target, for which any such column will do."""
+    if scope.target is not None:
+        return propose(sites, scope.target, DEFAULT_MODEL, scope.person, groups)
+    persons = None if scope.person == "" else find_persons(sites, sites.names, scope.person)
+    others = [name for name in sites.names if persons is None or name != persons.column]
+    for target in sorted(others, key=lambda name: len(sum(sites.values(name), Counter[str]()))):
+        with suppress(RequestError):  # the column with the fewest values is the least likely to be an identifier
+            task = "classification" if target in groups else None
+            return propose(sites, target, DEFAULT_MODEL, scope.person, groups, task)
+    raise RequestError("columns", "expected at least one category or number to describe")

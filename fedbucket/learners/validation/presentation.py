@@ -24,7 +24,7 @@ from fedbucket.results.rounding import (
     format_ratio,
     format_share,
 )
-from fedbucket.results.stored_tables import parse_field, tables_in
+from fedbucket.results.stored_tables import parse_field, tables_in, tabulate_estimates
 from fedbucket.results.study import Answer, StudyResult
 from fedbucket.wording import SPACE, sentence, series, short, some
 
@@ -87,6 +87,7 @@ def present_validation(settings: FederationSettings, summary: Mapping[str, Any])
         exhibits=tuple(view.list_exhibits()),
         details=tuple(view.list_details()),
         methods=(*methods, *clipping),
+        main_figures=tabulate_estimates(view.found.overall.metrics | dict.fromkeys(view.found.overall.withheld)),
     )
 
 

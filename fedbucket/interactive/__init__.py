@@ -1,0 +1,1 @@
+"""Table studies from data frames, for notebooks and scikit-learn."""

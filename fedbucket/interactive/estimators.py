@@ -1,0 +1,245 @@
+"""Federated table models as estimators of scikit-learn."""
+
+import re
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, Self
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+from numpy.typing import NDArray
+from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
+from sklearn.utils import assert_all_finite, check_array, check_consistent_length, column_or_1d
+from sklearn.utils.multiclass import check_classification_targets
+from sklearn.utils.validation import check_is_fitted, validate_data
+
+from fedbucket.exchange.errors import FedbucketError, SettingsError, TaskError
+from fedbucket.exchange.notices import Notice
+from fedbucket.interactive.creation import new
+from fedbucket.interactive.study import StudyWarning, warn_of
+from fedbucket.models.table_model import TableModel
+from fedbucket.tables.normalising import level_key
+
+
+class UnusableInput(FedbucketError, ValueError):
+    """An estimator cannot use its data or its parameters. scikit-learn expects a ValueError."""
+
+
+class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
+    """What both estimators share: each fit is one local study."""
+
+    __metadata_request__fit = {"sites": True, "persons": True}  # noqa: RUF012 - scikit-learn's form of a default
+
+    def __init__(
+        self,
+        *,
+        epsilon: float | None = None,
+        privacy: bool = True,
+        model: str | None = None,
+        n_sites: int | None = None,
+        options: Mapping[str, Any] | None = None,
+    ) -> None:
+        self.epsilon = epsilon
+        self.privacy = privacy
+        self.model = model
+        self.n_sites = n_sites
+        self.options = options
+
+    def __sklearn_tags__(self) -> Any:
+        tags = super().__sklearn_tags__()
+        tags.input_tags.allow_nan = tags.input_tags.string = True
+        tags.non_deterministic = self.privacy
+        return tags
+
+    def _fit(self, X: Any, y: Any, sites: Any, persons: Any, task: Literal["classification", "regression"]) -> None:
+        if (sites is None) == (self.n_sites is None):
+            raise UnusableInput("expected either fit(X, y, sites=…) with each row's site, or n_sites for random sites")
+        frame = self._read_inputs(X, reset=True)
+        check_consistent_length(frame, y, sites, persons)
+        inputs, arguments = list(frame.columns), dict(self.options or {})
+        for role, values in {"target": y, "site": sites, "person": persons}.items():
+            if values is not None:
+                arguments[role] = _add_column(frame, role, values)
+        arguments |= {"epsilon": self.epsilon, "privacy": self.privacy, "model": self.model, "sites": self.n_sites}
+        try:
+            study = new(frame, task=task, **arguments)
+            run = study.run(baselines=False, quiet=True)
+            self.model_, self.result_, self.sites_ = run.model(), run.result, study.sites
+            self.model_.require_fitted("the model")
+        except (SettingsError, TaskError) as error:
+            raise UnusableInput(f"{error} (X has n_samples={len(frame)}, n_features={len(inputs)})") from error
+        unused = {name: reason for name, reason in study.unused.items() if name in inputs}
+        warn_of(Notice("doubtful-column", f"{name!r} is left out: it {reason}.") for name, reason in unused.items())
+
+    def _read_inputs(self, X: Any, reset: bool) -> pd.DataFrame:
+        """Return a new frame whose columns have the names that the model knows."""
+        if isinstance(X, pd.DataFrame):
+            frame = X.reset_index(drop=True)
+        elif hasattr(X, "__arrow_c_stream__") and hasattr(X, "schema"):
+            frame = pa.table(X).to_pandas()
+        else:
+            frame = pd.DataFrame(check_array(X, dtype=None, ensure_all_finite="allow-nan")).infer_objects()
+        if not reset and self.result_ is None:  # a wrapped model finds its columns by name
+            return frame
+        validate_data(self, frame, reset=reset, skip_check_array=True)
+        numbered = [f"x{place}" for place in range(frame.shape[1])]
+        return frame.set_axis(getattr(self, "feature_names_in_", numbered), axis="columns")
+
+    def _compute_outputs(self, X: Any, sites: Any) -> NDArray[np.float64]:
+        """Return the probabilities of the model's classes, or its values as one column."""
+        check_is_fitted(self)
+        frame = self._read_inputs(X, reset=False)
+        if sites is None:
+            return _score(self.model_, frame)
+        check_consistent_length(frame, sites)
+        ids = {level_key(name): client for name, client in self.sites_.items()}
+        names = np.asarray(sites, object).astype(str)
+        outputs = np.empty((len(frame), len(self.model_.classes) or 1))
+        for name in np.unique(names):
+            model = self.model_.at_site(ids.get(level_key(name), str(name)))
+            outputs[names == name] = _score(model, frame[names == name])
+        return outputs
+
+    @classmethod
+    def _wrap(cls, model: TableModel) -> Self:
+        model.require_fitted("the model")
+        estimator = cls()
+        estimator.model_, estimator.result_, estimator.sites_ = model, None, {}
+        warn_of(model.notices)
+        return estimator
+
+
+class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore[misc]
+    """A classifier that is fitted by a federated study on this machine.
+
+    ε covers one fit. Preprocessing that is fitted on the pooled rows is outside it, and so are repeated fits, as in
+    cross-validation or a search.
+
+    Args:
+        epsilon, privacy, model: as in `fedbucket.new`.
+        n_sites: deal the rows out to so many sites at random, instead of taking `sites` in `fit`.
+        options: further arguments of `fedbucket.new`.
+
+    Attributes:
+        classes_: the labels, of the type that was given.
+        model_, result_: the study's `TableModel` and `Result`.
+
+    Example:
+        FederatedClassifier(epsilon=4).fit(X, y, sites=frame.hospital).predict_proba(X)
+    """
+
+    def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None) -> Self:
+        """Run the study. `sites` and `persons` name those of each row; ε then protects a person."""
+        y = _check_target(y)
+        check_classification_targets(y)
+        classes, codes = np.unique(y, return_inverse=True)
+        if len(classes) < 2:
+            raise UnusableInput(f"y: expected two classes or more, got {len(classes)} class")
+        levels = _name_classes(classes)
+        self._fit(X, np.array(levels, object)[codes], sites, persons, "classification")
+        self._set_classes(classes, levels)
+        return self
+
+    def predict_proba(self, X: Any, sites: Any = None) -> NDArray[np.float64]:
+        """Return the probabilities of `classes_`: at each row's site or, without `sites`, at the average one."""
+        outputs = self._compute_outputs(X, sites)
+        probabilities = np.zeros((len(outputs), len(self.classes_)))
+        probabilities[:, self._class_places] = outputs
+        return probabilities
+
+    def predict(self, X: Any, sites: Any = None) -> NDArray[Any]:
+        """Return the most probable label of each row."""
+        probabilities = self.predict_proba(X, sites)
+        assert_all_finite(probabilities, input_name="probabilities")
+        labels: NDArray[Any] = self.classes_[probabilities.argmax(axis=1)]
+        return labels
+
+    @classmethod
+    def from_model(cls, model: TableModel, classes: Sequence[Any] | None = None) -> Self:
+        """Return a fitted estimator for the model of a real study, for scorers and `permutation_importance`.
+
+        Args:
+            classes: your label for each of `model.classes`. By default, integers and booleans become such.
+        """
+        if not model.classes:
+            raise UnusableInput("model: it has no classes: use FederatedRegressor.from_model")
+        labels = np.asarray(_type_labels(model.classes) if classes is None else classes)
+        if len(labels) != len(model.classes) or len(np.unique(labels)) != len(labels):
+            raise UnusableInput(f"classes: expected a label for each of {model.classes}, got {labels.tolist()}")
+        estimator, order = cls._wrap(model), np.argsort(labels)
+        estimator._set_classes(labels[order], [model.classes[place] for place in order])
+        return estimator
+
+    def _set_classes(self, classes: NDArray[Any], levels: Sequence[str]) -> None:
+        keys = [level_key(level) for level in levels]
+        self.classes_ = classes
+        self._class_places = [keys.index(level_key(level)) for level in self.model_.classes]
+        rare = np.delete(classes, self._class_places).tolist()
+        if rare:
+            sentence = f"The classes {rare} are left out, and get the probability 0: too few persons have them."
+            warnings.warn(StudyWarning(Notice("rows-left-out", sentence)), stacklevel=3)
+
+
+class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[misc]
+    """The same as `FederatedClassifier` for a numeric target. Pooled preprocessing and repeated fits are outside ε.
+
+    Example:
+        FederatedRegressor(epsilon=4).fit(X, y, sites=frame.hospital).predict(X)
+    """
+
+    def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None) -> Self:
+        """Run the study. `sites` and `persons` name those of each row; ε then protects a person."""
+        self._fit(X, _check_target(y).astype(np.float64), sites, persons, "regression")
+        return self
+
+    def predict(self, X: Any, sites: Any = None) -> NDArray[np.float64]:
+        """Return each row's value: at its site or, without `sites`, at the average one."""
+        return self._compute_outputs(X, sites)[:, 0]
+
+    @classmethod
+    def from_model(cls, model: TableModel) -> Self:
+        """Return a fitted estimator for the model of a real study, for scorers and `permutation_importance`."""
+        if model.classes:
+            raise UnusableInput("model: it has classes: use FederatedClassifier.from_model")
+        return cls._wrap(model)
+
+
+def _check_target(y: Any) -> NDArray[Any]:
+    values: NDArray[Any] = column_or_1d(y, warn=True)
+    if pd.isna(values).any():
+        raise UnusableInput("Input y contains NaN or missing values: leave these rows out")
+    assert_all_finite(values, input_name="y")
+    is_nullable = isinstance(y, pd.Series) and y.dtype.kind in "biu"  # scikit-learn reads these as floats
+    return np.asarray(y) if is_nullable else values
+
+
+def _add_column(frame: pd.DataFrame, role: str, values: Any) -> str:
+    """Add values by position, under a name that no input has, and return that name."""
+    name, taken = role, {level_key(column) for column in frame.columns}
+    while name in taken:
+        name = f"row {name}"
+    frame[name] = np.asarray(values).reshape(len(frame))
+    return name
+
+
+def _score(model: TableModel, frame: pd.DataFrame) -> NDArray[np.float64]:
+    return model.predict_proba(frame) if model.classes else model.predict(frame)[:, np.newaxis]
+
+
+def _name_classes(classes: NDArray[Any]) -> list[str]:
+    """Return a level for each label: its text, unless a table would read some as missing or as synonyms."""
+    texts = [str(label) for label in classes]
+    keys = {level_key(text) for text in texts} - {""}
+    is_plain = len(keys) == len(texts) and all(re.fullmatch(r"[\w -]+", text) for text in texts)
+    if is_plain and (len(texts) == 2 or not keys & {"yes", "true"}):
+        return texts
+    return [f"class {place}" for place in range(len(texts))]
+
+
+def _type_labels(levels: Sequence[str]) -> list[Any]:
+    if all(re.fullmatch(r"0|-?[1-9]\d*", level) for level in levels):
+        return [int(level) for level in levels]
+    if {level.lower() for level in levels} == {"false", "true"}:
+        return [level.lower() == "true" for level in levels]
+    return list(levels)

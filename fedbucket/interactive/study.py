@@ -1,0 +1,137 @@
+"""`Study`, which `fedbucket.new` returns."""
+
+import io
+import sys
+import time
+import warnings
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TextIO
+
+from fedbucket.consortium.preparation import PreparedStudy
+from fedbucket.consortium.trial_text import list_fields, list_left_out
+from fedbucket.exchange.errors import RequestError
+from fedbucket.exchange.notices import Notice
+from fedbucket.extras import own_errors, require_extra
+from fedbucket.files import private_scratch
+from fedbucket.interactive.arguments import naming_arguments, reword_flags
+from fedbucket.learners.proposals.request import ModelRequest
+from fedbucket.report.text import one_line
+from fedbucket.runs.folder import read_folder
+from fedbucket.runs.run import Run, require_learning
+
+_SILENT_SECONDS = 3  # a shorter run shows no progress
+
+
+class StudyWarning(UserWarning):
+    """A notice on a study's protection, or on the truth of its answer. `args[0]` is the `Notice`.
+
+    Example:
+        warnings.simplefilter("error", fedbucket.StudyWarning)
+    """
+
+
+def warn_of(notices: Iterable[Notice]) -> None:
+    """Issue each notice that is more than a note, at the line that called the caller."""
+    for notice in notices:
+        if notice.severity != "note":
+            warnings.warn(StudyWarning(notice), stacklevel=3)
+
+
+class Study:
+    """A table study that is ready to run on this machine. It keeps the rows of data frames in memory.
+
+    Attributes:
+        settings: what the parties would agree on.
+        notices: what to know before running it.
+        sites: each site's id in results, by its name in the data.
+        unused: the columns that it leaves out, each with the reason.
+
+    Example:
+        study = fedbucket.new(frame, site="hospital", target="died")
+    """
+
+    def __init__(self, prepared: PreparedStudy, request: ModelRequest) -> None:
+        assert prepared.trial is not None, "tables give a trial"
+        self._trial, self._request, self._precision = prepared.trial, request, prepared.precision
+        self.settings = prepared.settings
+        self.notices = tuple(notice.reworded(reword_flags) for notice in prepared.notices)
+        self.sites = dict(prepared.trial.sites.ids)
+        self.unused = dict(prepared.trial.proposal.ignored)
+
+    def __repr__(self) -> str:
+        headline, *notes = self._request.describe(self.settings)
+        lines = [f"{self.settings.name}: {headline}"]
+        lines += [f"  {name:<9}{value}" for name, value in list_fields(self._trial).items()]
+        lines += [f"  Left out {text}" for text in list_left_out(self._trial.proposal)]
+        lines += [*notes, self._precision or "", *(notice.line for notice in self.notices)]
+        return "\n".join(one_line(reword_flags(line)) for line in lines if line)
+
+    def run(
+        self,
+        *,
+        out: str | Path | None = None,
+        changes: Mapping[str, Any] | None = None,
+        baselines: bool = True,
+        quiet: bool = False,
+    ) -> Run:
+        """Run all sites on this machine, with new noise. No real budget is charged.
+
+        Args:
+            out: a new folder that keeps the run, for `fedbucket.open` and `fedbucket verify`. Without it, the results
+                last as long as the returned object.
+            changes, baselines, quiet: as in `fedbucket.run`.
+
+        Example:
+            study.run().export("paper.docx")
+        """
+        from fedbucket.local.run import run_federation
+
+        if out is not None and Path(out).exists():  # a resumed run could show the result of other rows
+            raise RequestError("out", f"expected a new folder, but {out} exists")
+        show = None if quiet else DelayedStream(sys.stderr, time.monotonic)
+        with own_errors(), naming_arguments({}), ExitStack() as results, private_scratch() as scratch:
+            place = results.enter_context(private_scratch()) / "run" if out is None else Path(out)
+            folder = scratch / self.settings.name
+            replace(self._trial, folder=folder).write()
+            file = folder / "federation.toml"
+            require_extra(read_folder(file, changes).kind.run_extra)
+            run_federation(file, place, show=show, baselines=baselines, simulate=out is None, changes=changes)
+            run = Run(str(place.resolve()), reword=reword_flags)
+            require_learning(run)
+            weakref.finalize(run, results.pop_all().close)
+        warn_of(notice for notice in run.result.notices if notice not in self.notices)
+        return run
+
+    def save(self, folder: str | Path, *, rows: bool = False) -> Path:
+        """Write a draft for `fedbucket start` into a new folder, and return its federation.toml.
+
+        Args:
+            rows: also write each site's rows and settings, so that `fedbucket run` can run the folder.
+
+        Example:
+            study.save("draft")
+        """
+        trial = replace(self._trial, folder=Path(folder))
+        with own_errors():
+            if rows or not trial.sites.held_rows:
+                trial.write()
+            else:
+                trial.write_draft()
+        return trial.folder / "federation.toml"
+
+
+class DelayedStream(io.StringIO):
+    """Passes text on to `out`, except in its first seconds."""
+
+    def __init__(self, out: TextIO, clock: Callable[[], float]) -> None:
+        super().__init__()
+        self._out, self._clock, self._start = out, clock, clock()
+
+    def write(self, text: str) -> int:
+        if self._clock() - self._start >= _SILENT_SECONDS:
+            print(text, end="", file=self._out, flush=True)
+        return len(text)

@@ -1,0 +1,103 @@
+"""`Result`, the public form of what a run found: its answer in words, and its tables as numbers."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import cached_property
+
+from fedbucket.extras import own_errors
+from fedbucket.report.ending import explain_no_answer
+from fedbucket.report.recorded import Recorded
+from fedbucket.report.text import describe_answer, describe_table, one_line
+from fedbucket.results.exhibits import Table
+from fedbucket.results.stored_tables import ESTIMATE_COLUMNS, DataTable, tabulate_estimates
+
+_REHEARSAL = "This local run only rehearses privacy: all rows are on this machine"
+
+
+class Result:
+    """What a study found.
+
+    Attributes:
+        answer: one sentence; None if there is no result, or none yet.
+        notices: all that qualifies the answer.
+        methods: the paragraph for a paper.
+        privacy: the guarantee, and whether the run only rehearsed it.
+
+    Example:
+        fedbucket.open("runs/study").result.estimates.frame()
+    """
+
+    def __init__(self, recorded: Recorded, reword: Callable[[str], str] = str) -> None:
+        self.notices = tuple(notice.reworded(reword) for notice in recorded.result.notices)
+        self._found = replace(recorded.result, notices=self.notices)
+        self._recorded = recorded
+        self.answer = str(self._found.answer) if self._found.answer else None
+        self.methods = " ".join(self._found.methods)
+        self.privacy = _describe_privacy(recorded)
+
+    @cached_property
+    def estimates(self) -> DataTable:
+        """The main figures with their 95 % intervals: coefficients, metrics on held-out rows, or descriptive figures.
+
+        The columns start with term, estimate, low, high and p.
+
+        Example:
+            run.result.estimates.frame().set_index("term")
+        """
+        return self._found.main_figures or tabulate_estimates(self._found.estimates)
+
+    @cached_property
+    def tables(self) -> dict[str, DataTable]:
+        """Every table with all its digits, by name.
+
+        Example:
+            run.result.tables["survival"].frame()
+        """
+        plotted = [_tabulate_marks(table) for table in self._found.list_tables(with_details=True) if table.is_forest]
+        tables = [self.estimates, *plotted, *self._found.data, *_tabulate_comparison(self._recorded)]
+        return {table.name: table for table in tables}
+
+    def __repr__(self) -> str:
+        lines = [] if self.answer else [explain_no_answer(self._recorded.run)]
+        lines += describe_answer(self._found)
+        main_table = next(self._found.list_tables(), None)
+        if main_table is not None:
+            lines += describe_table(main_table)
+        return "\n".join([*lines, "", one_line(f"Privacy: {self.privacy}")])
+
+    def _repr_html_(self) -> str:
+        with own_errors("report"):
+            from fedbucket.report.notebook import render_cell
+
+        return render_cell(self._found, self.answer or explain_no_answer(self._recorded.run), self.privacy)
+
+
+def _describe_privacy(recorded: Recorded) -> str:
+    privacy, run = recorded.result.privacy, recorded.run
+    assert privacy is not None, "a run's result states its privacy"
+    if run.bucket_only:
+        return f"{privacy.brief}."
+    uncharged = "" if run.privacy.get("ledgers") == "named" else ", and no real budget is charged"
+    return f"{privacy.brief}. {_REHEARSAL}{uncharged}."
+
+
+def _tabulate_marks(table: Table) -> DataTable:
+    """Return the numbers of a forest plot, on the scale that it shows."""
+    rows, heading = [], ""
+    for row in table.rows:
+        if not row.cells:
+            heading = row.label
+            continue
+        term = row.full_label or (f"{heading}, {row.label}" if row.is_indented else row.label)
+        rows.append((term, row.mark.value, row.mark.low, row.mark.high) if row.mark else (term, None, None, None))
+    return DataTable(table.name, ESTIMATE_COLUMNS[:4], rows)
+
+
+def _tabulate_comparison(recorded: Recorded) -> Iterator[DataTable]:
+    """Yield what each model reaches on each site's held-out rows, and on a common test set."""
+    rows, run = [], recorded.run
+    for site, results in [("(test set)", run.results), *((each.client, each.results) for each in run.by_client)]:
+        for metric, result in results.items():
+            rows += [(site, metric, model, value) for model, value in result.values.items()]
+    if rows:
+        yield DataTable("comparison", ("site", "metric", "model", "value"), rows)

@@ -1,0 +1,49 @@
+"""What follows for a local study from how its rows were divided among sites."""
+
+import math
+from collections.abc import Iterator
+
+from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu
+from fedbucket.exchange.notices import Notice
+from fedbucket.exchange.promise import state_total_epsilon
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.results.rounding import format_spent
+from fedbucket.wording import count, short
+
+
+def list_site_notices(
+    settings: FederationSettings, rows_without_site: int | None, sites_per_person: int
+) -> Iterator[Notice]:
+    """Yield the notices on rows without a site, and on persons at several sites."""
+    if rows_without_site:
+        yield Notice(
+            "rows-left-out",
+            f"Left out for lack of a site: {count(rows_without_site, 'row')}.",
+            "An empty cell, NA and the like name no site. No count of the study includes these rows.",
+        )
+    if sites_per_person > 1:
+        yield Notice(
+            "shared-persons",
+            f"Some persons occur at up to {sites_per_person} sites, and count as a different person at each.",
+            _describe_combined_cost(settings, sites_per_person),
+            "Keep each person at one site. If the sites only reuse identifiers, make these distinct.",
+        )
+
+
+def combine_epsilon(epsilon: float, delta: float, sites: int, is_masked: bool) -> float:
+    """Return the ε of a person who is at several sites, under Gaussian noise that gives `epsilon` at one.
+
+    Separate uploads compose, so μ grows with √sites. A masked total has one noise for all, so μ grows with sites.
+    """
+    return gaussian_epsilon(gaussian_mu(epsilon, delta) * (sites if is_masked else math.sqrt(sites)), delta)
+
+
+def _describe_combined_cost(settings: FederationSettings, sites: int) -> str:
+    total = state_total_epsilon(settings)
+    if total is None:
+        return "Intervals can then be too narrow."
+    if settings.privacy.mechanism == "dp-sgd":
+        return "The stated ε does not hold for them."
+    combined = combine_epsilon(total.epsilon, total.delta, sites, settings.secure_aggregation is not None)
+    unit = "person" if settings.protects_persons else "person with one row at each site"
+    return f"Their combined guarantee is ε = {format_spent(combined)} per {unit}, δ = {short(total.delta)}."

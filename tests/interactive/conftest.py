@@ -1,0 +1,25 @@
+import tempfile
+
+import numpy as np
+import pandas as pd
+import pytest
+
+
+@pytest.fixture
+def frame():
+    rng, rows = np.random.default_rng(3), 900
+    site, age, treated = rng.integers(3, size=rows), rng.normal(60, 10, rows).round(1), rng.random(rows) < 0.5
+    risk = 1 / (1 + np.exp(treated - (age - 60) / 6 - site / 2))
+    hospital = np.array(["São Paulo", "St. Mary's", "Zürich"])[site]
+    died = (rng.random(rows) < risk).astype(int)
+    return pd.DataFrame({"age": age, "treated": treated, "died": died, "hospital": hospital})
+
+
+@pytest.fixture(autouse=True)
+def scratch(tmp_path, monkeypatch):
+    """The folder for temporary files, beside an empty working directory."""
+    for name in ("work", "scratch"):
+        (tmp_path / name).mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "scratch"))
+    return tmp_path / "scratch"

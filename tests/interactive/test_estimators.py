@@ -1,0 +1,72 @@
+"""The estimators within scikit-learn."""
+
+import numpy as np
+import pytest
+import sklearn
+from sklearn.inspection import permutation_importance
+from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import get_scorer
+from sklearn.model_selection import cross_val_score
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
+from sklearn.utils.estimator_checks import estimator_checks_generator
+
+import fedbucket
+from fedbucket import FederatedClassifier, FederatedRegressor
+
+pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::UserWarning")]
+INPUTS = ["age", "treated"]
+EXPECTED_FAILURES = {"check_array_api_input": "it skips itself, because the estimators do not use the array API"}
+
+
+@pytest.mark.parametrize("estimator_class", [FederatedClassifier, FederatedRegressor])
+def test_the_estimator_checks_pass_but_for_the_listed_ones(estimator_class):
+    failures = {}
+    for estimator, check in estimator_checks_generator(estimator_class(privacy=False, n_sites=2)):
+        try:
+            check(estimator)
+        except Exception as error:  # noqa: BLE001 - a check fails with any error
+            failures[check.func.__name__] = repr(error)
+    assert failures.keys() == EXPECTED_FAILURES.keys(), "\n".join(map(str, failures.items()))
+
+
+@pytest.mark.parametrize("labels", [[7, -1], [False, True], ["control", "case"], ["NA", "na"]])
+def test_labels_keep_their_type_and_their_probabilities(frame, labels):
+    y = np.array(labels)[frame.died]
+    model = FederatedClassifier(privacy=False, model="glm").fit(frame[INPUTS], y, sites=frame.hospital)
+    with_sites = frame[INPUTS].join(frame.hospital.str.get_dummies())
+    reference = LogisticRegression(C=np.inf, tol=1e-10, max_iter=10_000).fit(with_sites, y)
+    assert model.predict(frame[INPUTS]).dtype == y.dtype
+    ours = model.predict_proba(frame[INPUTS], sites=frame.hospital)
+    assert ours == pytest.approx(reference.predict_proba(with_sites), abs=1e-3)
+
+
+@pytest.mark.parametrize("is_routed", [False, True])
+def test_cross_validation_passes_the_sites_through_a_pipeline(frame, is_routed):
+    pipeline = make_pipeline(
+        StandardScaler(), FederatedClassifier(epsilon=50, options={"pairs": False, "secure_aggregation": False})
+    )
+    params = {"sites" if is_routed else "federatedclassifier__sites": frame.hospital}
+    with sklearn.config_context(enable_metadata_routing=is_routed):
+        scores = cross_val_score(pipeline, frame[INPUTS], frame.died, params=params, cv=2, scoring="roc_auc")
+    assert scores.min() > 0.7
+
+
+def test_the_estimator_decides_the_task_whatever_the_values_suggest(frame):
+    grades = (frame.age // 10).clip(4, 7)
+    assert FederatedRegressor(privacy=False, n_sites=2).fit(frame[INPUTS], grades).score(frame[INPUTS], grades) > 0.8
+    many = FederatedClassifier(privacy=False, n_sites=2).fit(frame[INPUTS], np.arange(900) % 12)
+    assert len(many.model_.classes) == 12
+
+
+def test_forgotten_sites_are_an_error(frame):
+    with pytest.raises(ValueError, match="sites="):
+        FederatedClassifier().fit(frame[INPUTS], frame.died)
+
+
+def test_a_model_file_is_wrapped_for_scorers(frame):
+    run = fedbucket.new(frame, site="hospital", target="died", privacy=False).run(baselines=False)
+    wrapped = FederatedClassifier.from_model(fedbucket.load(run.export("model.safetensors")))
+    assert get_scorer("roc_auc")(wrapped, frame, frame.died) > 0.8
+    age, treated = permutation_importance(wrapped, frame[INPUTS], frame.died, random_state=0).importances_mean
+    assert age > treated
