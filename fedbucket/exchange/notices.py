@@ -87,7 +87,16 @@ WarningCode = Literal[
     "recorded",
 ]
 
-NoteCode = Literal["not-adjusted-for-site", "counting", "one-site", "new-table", "task-remark"]
+NoteCode = Literal[
+    "not-adjusted-for-site",
+    "noised-site-effects",
+    "average-site",
+    "includes-site",
+    "counting",
+    "one-site",
+    "new-table",
+    "task-remark",
+]
 """How to read an answer, or what a command has found. A sound study can have these."""
 
 Code = DangerCode | WarningCode | NoteCode

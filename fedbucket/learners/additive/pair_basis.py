@@ -22,7 +22,7 @@ class Waves(NamedTuple):
     decay: float
 
 
-SCREENED, FITTED = Waves(4, 0.5), Waves(WIDTH, 0.55)
+SCREENED, FITTED = Waves(4, 0.5), Waves(WIDTH, 0.7)
 
 
 def count_pairs(inputs: int) -> int:

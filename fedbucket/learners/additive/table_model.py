@@ -149,7 +149,7 @@ def _describe_average_site(model: AdditiveModel) -> Notice:
     unit = 1.0 if model.table.classes else _describe_target(model)[1]
     sentence, remedy = "The predictions are for the average site.", "Choose yours with --client or at_site."
     if max(abs(effect).max() for effect in model.site_effects.values()) < _LARGE_SITE_EFFECT * unit:
-        return Notice("not-adjusted-for-site", sentence, remedy=remedy)
+        return Notice("average-site", sentence, remedy=remedy)
     return Notice("mean-intercept", sentence, "Some sites differ widely from it.", remedy)
 
 

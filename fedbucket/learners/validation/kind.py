@@ -136,7 +136,7 @@ class ValidationKind(ReportKind):
         if section_of(self.table).model and {*load_model(unpack_pinned(self.table, state)).sites} & {
             *self.settings.roster
         }:
-            notices.append(Notice("not-adjusted-for-site", INCLUDES_SITE))
+            notices.append(Notice("includes-site", INCLUDES_SITE))
         if all(isinstance(figure, str) for figure in results.overall.figures.values()):
             notices.append(Notice("withheld", "Every figure is withheld: there are too few usable rows."))
         fields |= {"reading": f"{self.describe().model}.", **store_notices(notices)}
