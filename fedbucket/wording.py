@@ -89,7 +89,15 @@ def better_or_worse(metric_name: str, gain: Difference) -> str:
 
 def model_label(model: str, constant: str = "constant") -> str:
     """Return the display name of a model in `summary.json`; `constant` is that of the constant baseline."""
-    return {"alone": "local-only", "personalized": "personalised", "constant": constant}.get(model, model)
+    labels = {
+        "alone": "local-only",
+        "alone_boosting": "local-only boosting",
+        "best_alone": "better local",
+        "pooled_boosting": "pooled boosting",
+        "personalized": "personalised",
+        "constant": constant,
+    }
+    return labels.get(model, model)
 
 
 def significant(value: float, digits: int = 3) -> str:

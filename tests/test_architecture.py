@@ -128,6 +128,8 @@ def test_only_its_own_folder_imports_a_kind_of_model() -> None:
     for found in imports():
         folder = found.module.partition("fedbucket.learners.")[2].partition(".")[0]
         is_outside = not found.path.startswith((f"fedbucket/learners/{folder}/", "fedbucket/learners/superseded/"))
+        if found.path.startswith("fedbucket/learners/stacking/") and folder in ("additive", "trees"):
+            continue  # it combines these two
         if folder in KIND_FOLDERS and is_outside and package_of(found.path) not in UNINSTALLED:
             strays.add((found.path, folder))
     assert strays == set(FOR_ONE_KIND.items())

@@ -6,24 +6,21 @@ from pathlib import Path
 
 import click
 
-from fedbucket.client.studies.approvals import find_approval
-from fedbucket.client.studies.tasks import Installed, find_task
 from fedbucket.commands.naming import study_option
 from fedbucket.commands.results import results_table
 from fedbucket.commands.terminal import FILE, plain_errors
-from fedbucket.consortium.member_access import open_member
-from fedbucket.exchange.errors import ConsentRefused, NotFound, SettingsError
+from fedbucket.consortium.own_study import open_study
+from fedbucket.exchange.errors import NotFound, SettingsError
 from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import Budget, ClientSettings, read_client
+from fedbucket.exchange.settings import ClientSettings, read_client
 from fedbucket.exchange.statement import NOT_NOISED
 from fedbucket.exchange.stores import Store, open_store
 from fedbucket.exchange.visible import visible
 from fedbucket.operations.client_evaluation import can_evaluate, evaluate_global_model
-from fedbucket.results.comparison import Result, metric_order
+from fedbucket.results.comparison import BEST_ALONE, Result, metric_order
 from fedbucket.results.scores import ClientEvaluation, gains
 from fedbucket.runs.client_buckets import find_federation, list_own_studies, open_federation
-from fedbucket.runs.lookup import require_newest_model
 from fedbucket.runs.watch import status_of
 from fedbucket.wording import label, metric
 
@@ -36,7 +33,7 @@ def command(client: Path, federation: str | None, as_json: bool) -> None:
     """Evaluate the global model on your held-out rows.
 
     CLIENT is a member's client.toml, or one with `parent` in every agreement. The newest global model is compared with
-    a local-only model, trained now, and with a constant prediction. A regression or survival model is scored on the
+    local-only models, trained now, and with a constant prediction. A regression or survival model is scored on the
     rows that it was fitted on. Nothing is sent. The results have no noise, so keep them private.
     """
     with plain_errors():
@@ -74,23 +71,6 @@ def _evaluate_study(path: Path, study: str) -> ClientEvaluation:
     return _evaluate_in(*open_study(path, study), path.resolve().parent, study)
 
 
-def open_study(path: Path, study: str) -> tuple[Store, ClientSettings]:
-    """Return a study's bucket, and the member's settings with an agreement on it, for work that charges nothing."""
-    from fedbucket.client.studies.terms import study_settings  # needs the extra "secure"
-
-    member = open_member(path)
-    store = open_federation(member.client.settings, study, str(path))
-    require_newest_model(store, study)
-    settings, approval = read_settings(store, study), find_approval(member, study)
-    if settings.study and settings.study.task_sha256 and (approval is None or approval.answer != "ready"):
-        raise ConsentRefused(f"{member.id} has not approved {study}, so its task is not run")
-    task = find_task(Installed(tasks=dict(member.list_tasks()), has_torch=True), settings)
-    other = None  # nothing is charged, so the study's own ε can stand in for another unit's budget
-    if (stated := settings.guarantee) is not None:
-        other = Budget(unit=stated.unit, adjacency=stated.adjacency, epsilon=stated.epsilon, delta=stated.delta)
-    return store, study_settings(member, settings, task, other)
-
-
 def evaluate(settings: ClientSettings, folder: Path, federation: str) -> ClientEvaluation:
     """Return what `federation` is worth to the client; raises SettingsError, or what the evaluation raises.
 
@@ -114,7 +94,8 @@ def in_words(found: ClientEvaluation) -> str:
     """Return it as a table."""
     if found.alone is None:
         return _describe_fit(found)
-    others = {"alone": found.alone} | ({"constant": found.constant} if found.constant else {})
+    baselines = {"alone": found.alone, "alone_boosting": found.alone_boosting, BEST_ALONE: found.best_alone}
+    others = {model: scores for model, scores in (baselines | {"constant": found.constant}).items() if scores}
     gained = {model: gains(found.federated, scores) for model, scores in others.items()}
     results = {
         name: Result(

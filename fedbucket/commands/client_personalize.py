@@ -1,7 +1,6 @@
 """`fedbucket client personalize`."""
 
 import json
-from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
@@ -9,28 +8,32 @@ from typing import Any, NamedTuple
 import click
 
 from fedbucket.client import consent
-from fedbucket.commands.client_evaluate import open_study
+from fedbucket.commands.brief import wrap
 from fedbucket.commands.naming import study_option
 from fedbucket.commands.results import table
 from fedbucket.commands.terminal import FILE, plain_errors
+from fedbucket.consortium.own_study import open_agreed_study
 from fedbucket.exchange import keys
-from fedbucket.exchange.errors import FedbucketError, InvalidTensorFile, NotFound, SettingsError
-from fedbucket.exchange.model_file import PERSONALIZED
-from fedbucket.exchange.public import FINAL, read_settings
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.public import FINAL
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, read_client, validate
-from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.visible import visible
 from fedbucket.exchange.weights import layout
-from fedbucket.files import replacing
-from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.personalization import NOT_COVERED
-from fedbucket.operations.personalization import Personalization, personalize, refuse_unless_personalizable
-from fedbucket.results.comparison import metric_order
+from fedbucket.operations.personalization import (
+    Personalization,
+    locate_model,
+    personalize,
+    read_newest_model,
+    refuse_overwriting,
+    require_usable,
+)
+from fedbucket.results.comparison import BEST_ALONE
+from fedbucket.results.personalization import judge_personalization, tabulate_personalization
 from fedbucket.results.scores import gains
-from fedbucket.runs.client_buckets import find_federation, open_federation
+from fedbucket.runs.client_buckets import find_federation
 from fedbucket.runs.folder import RunFolder
-from fedbucket.runs.lookup import parent_bucket, recorded, require_newest_model, run_path
-from fedbucket.wording import gained, metric
+from fedbucket.runs.lookup import parent_bucket, recorded, run_path
 
 
 class _Federation(NamedTuple):
@@ -56,20 +59,20 @@ def command(client: Path, federation: str | None, run: str | None, out: Path | N
     """Adapt the global model to your own rows.
 
     CLIENT is a client.toml. The newest global model is adapted to its training rows, as far as cross-validation on them
-    supports, and both models are evaluated on its held-out rows. Nothing is sent, and no privacy budget is spent. The
-    result is not covered by differential privacy: protect it like the data.
+    supports, and both models are evaluated on its held-out rows. An additive model is stacked with your own additive
+    model and boosted trees. Nothing is sent, and no privacy budget is spent.
+
+    The result is not covered by differential privacy: protect it like the data.
     """
     with plain_errors(after="no model was written"), TemporaryDirectory() as cache:
         own, settings, model, holdout_key = _open(client, federation, run)
         folder = client.resolve().parent
-        out = out or folder / "models" / settings.name / f"personalized-{own.id}.safetensors"
-        _refuse_overwriting(out)
+        out = out or locate_model(folder, settings.name, own.id)
+        refuse_overwriting(out, "name another file with --out")
         if FINAL not in layout.layout_of(model).metadata:
             click.echo(f"warning: this is not the final model of {settings.name}", err=True)
         result = personalize(own, settings, model, folder, Path(cache), holdout_key)
-        out.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(out, is_private=True) as draft:
-            draft.write_bytes(result.file)
+        result.save(out)
     click.echo(
         json.dumps(_to_json(settings.name, result, out), indent=2) if as_json else _describe(settings.name, result, out)
     )
@@ -80,20 +83,16 @@ def _open(path: Path, federation: str | None, run: str | None) -> _Federation:
     if run is not None:
         return _open_run(client, run, federation)
     name = find_federation(client, federation, str(path))
-    if keys.consortium_of(name):
-        store, client = open_study(path, name)
-    elif consent.agreed(client, name).parent is None:
+    if not keys.consortium_of(name) and consent.agreed(client, name).parent is None:
         return _open_run(client, name, name)
-    else:
-        store = open_federation(client, name, str(path))
-    consent.check(client, name, read_settings(store, name))
-    return _read_newest(client, store, name)
+    store, client = open_agreed_study(path, name)
+    return _Federation(client, *read_newest_model(client, store, name))
 
 
 def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Federation:
     folder = RunFolder(run_path(run))
     if (folder.path / "buckets").is_dir():
-        newest = _read_newest(client, *parent_bucket(str(folder.path), federation))
+        newest = _Federation(client, *read_newest_model(client, *parent_bucket(str(folder.path), federation)))
         if not any(folder.state(client.id).list(keys.LEDGERS)):  # it has charged the real ledgers, or none
             return newest
         return newest._replace(holdout_key=folder.trial_holdout_key(client.id, newest.settings))
@@ -101,38 +100,14 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Fede
     settings = validate(FederationSettings, summary["settings"], str(folder.summary))
     if federation not in (None, settings.name):
         raise SettingsError(run, [f"expected a run of {federation}, got one of {settings.name}"])
-    _require_usable(client, settings, set(summary.get("never_averaged", ())) != set(settings.roster))
+    require_usable(client, settings, set(summary.get("never_averaged", ())) != set(settings.roster))
     return _Federation(client, settings, folder.model.read_bytes(), folder.trial_holdout_key(client.id, settings))
-
-
-def _read_newest(client: ClientSettings, store: Store, name: str) -> _Federation:
-    settings = read_settings(store, name)
-    refuse_unless_personalizable(settings)
-    newest = require_newest_model(store, name)
-    _require_usable(client, settings, kind_of(settings).is_fitted(store, newest))
-    return _Federation(client, settings, store.read(str(keys.Model(name, newest)), limit=ANY_SIZE))
-
-
-def _require_usable(client: ClientSettings, settings: FederationSettings, has_learned: bool) -> None:
-    if client.id not in settings.roster:
-        raise SettingsError(client.id, [f"expected a client of {settings.name}: {', '.join(settings.roster)}"])
-    if not has_learned:
-        raise NotFound(f"{settings.name} has no trained model yet: `fedbucket status` shows how far it is")
-
-
-def _refuse_overwriting(out: Path) -> None:
-    """Raise FedbucketError unless `out` is new or an earlier personalised model."""
-    if not out.exists():
-        return
-    with suppress(InvalidTensorFile):
-        if out.is_file() and PERSONALIZED in layout.layout_of(out.read_bytes()).metadata:
-            return
-    raise FedbucketError(f"{out} exists and is not a personalised model: name another file with --out")
 
 
 def _to_json(federation: str, result: Personalization, out: Path) -> dict[str, Any]:
     scores = result.scores
     gain = gains(scores["personalized"], scores["federated"]) if scores else {}
+    over_local = gains(scores["personalized"], scores[BEST_ALONE]) if BEST_ALONE in scores else {}
     return {
         "federation": federation,
         "file": str(out),
@@ -142,19 +117,16 @@ def _to_json(federation: str, result: Personalization, out: Path) -> dict[str, A
         "held_out_rows": scores["federated"].rows if scores else 0,
         "metrics": {model: each.metrics for model, each in scores.items()},
         "gains": {name: each.model_dump() for name, each in gain.items()},
+        "gains_over_best_alone": {name: each.model_dump() for name, each in over_local.items()},
     }
 
 
 def _describe(federation: str, result: Personalization, out: Path) -> str:
-    lines = [f"{federation}, personalised on {result.model.rows} training rows: {result.model.strength}"]
+    lines = wrap(f"{federation}, personalised on {result.model.rows:,} training rows: {result.model.strength}")
     if result.scores:
-        before, after = result.scores["federated"], result.scores["personalized"]
-        gain = gains(after, before)
-        rows = [
-            [name, metric(name, before.metrics[name]), metric(name, after.metrics[name]), gained(name, gain[name])]
-            for name in metric_order(gain)
-        ]
-        lines += [*table([[f"on {before.rows} held-out rows", "federated", "personalised", "gain"], *rows]), ""]
+        shown = tabulate_personalization(result.scores)
+        lines += [line for verdict in judge_personalization(result.scores) for line in wrap(verdict)]
+        lines += [*table([(shown.caption, *shown.head[1:]), *((row.label, *row.cells) for row in shown.rows)]), ""]
     else:
         lines.append("not evaluated: the client has no held-out rows")
     return visible("\n".join([*lines, f"privacy: {NOT_COVERED}", f"model: {out}"]))

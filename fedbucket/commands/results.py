@@ -13,7 +13,7 @@ from fedbucket.report.ending import has_failed
 from fedbucket.report.reader import read_settings
 from fedbucket.report.recorded import Recorded
 from fedbucket.report.text import COLUMNS, abridge_table, align, describe_result, list_warnings, one_line, wrap_line
-from fedbucket.results.comparison import Result
+from fedbucket.results.comparison import MODEL_ORDER, Result
 from fedbucket.results.rounding import describe_count
 from fedbucket.runs.folder import RunFolder
 from fedbucket.runs.journal import read_rounds
@@ -22,7 +22,6 @@ from fedbucket.wording import DASH, count, duration, gained, metric, model_label
 MOST_LINES = 15
 """How many lines end a run, besides its warnings. Only the table gives way to this limit."""
 _MOST_TABLE_LINES = 7
-_MODELS = ("federated", "alone", "pooled", "constant")
 _WIDEST = 3  # metrics side by side
 _LABEL = " " * len("Privacy  ")
 
@@ -55,6 +54,8 @@ def _describe_ending(recorded: Recorded) -> str:
     size, flow = count(summary["rounds"], "round"), recorded.result.flow
     if flow is not None and flow.used is not None and not recorded.result.estimates:
         size = describe_count(flow.used, flow.nouns)
+        if summary.get("exact_rows"):
+            size = f"{summary['exact_rows']:,} rows" + (" (exact, not covered by ε)" if run.private else "")
     return f"Finished {run.name}{took}: {count(len(run.clients), 'site')}, {size}"
 
 
@@ -122,7 +123,7 @@ def results_table(title: str, constant: str, results: Mapping[str, Result]) -> l
         parts = [dict(items[start : start + 2]) for start in range(0, len(items), 2)]
         return [line for part in parts for line in results_table(title, constant, part)]
     head = [title, *(text for name in results for text in (name, "federated gains"))]
-    models = [model for model in _MODELS if any(model in result.values for result in results.values())]
+    models = [model for model in MODEL_ORDER if any(model in result.values for result in results.values())]
     rows = [
         [model_label(model, constant), *chain(*(_reached(each, model) for each in results.values()))]
         for model in models

@@ -4,7 +4,7 @@ from flask import Blueprint, Flask, Response, render_template, request
 from jinja2 import ChoiceLoader, PackageLoader, StrictUndefined
 from werkzeug.exceptions import HTTPException
 
-from fedbucket.console import comparison, coordinator, member, new_study, scoring, study
+from fedbucket.console import comparison, coordinator, member, new_study, personalization, scoring, study
 from fedbucket.console.guard import Guard
 from fedbucket.console.pages import (
     REQUEST_LIMIT,
@@ -49,7 +49,8 @@ def create_app(source: str, guard: Guard) -> Flask:
     app.jinja_env.globals.update(name_controls=name_controls)
     guard.protect(app)
     app.before_request(check_study_name)
-    own = [member.pages, scoring.pages] if party.is_member else [coordinator.pages, new_study.pages]
+    of_members = [member.pages, scoring.pages, personalization.pages]
+    own = of_members if party.is_member else [coordinator.pages, new_study.pages]
     for pages in (assets, study.pages, comparison.pages, *own):
         app.register_blueprint(pages, url_prefix=guard.prefix)
     app.register_error_handler(HTTPException, _explain_refusal)

@@ -16,16 +16,20 @@ from flask import Blueprint, abort, request
 from fedbucket.client.data import client_source
 from fedbucket.console.case import CaseResult, describe_outcome, describe_trust, present_case
 from fedbucket.console.pages import UPLOAD_LIMIT, UPLOAD_MEGABYTES, current_party, read_field, render
+from fedbucket.console.personalization import locate_own_model
 from fedbucket.console.study import explain_no_scoring
 from fedbucket.console.uploads import open_scratch_file
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.endings import DISCARDING, REASONS
-from fedbucket.exchange.errors import FedbucketError, TaskError
+from fedbucket.exchange.errors import FedbucketError, NotFound, TaskError
 from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.public import final_reason, open_model, read_settings
+from fedbucket.exchange.public import FINAL, final_reason, open_model, read_settings
 from fedbucket.exchange.settings import Category, FederationSettings, read_client
 from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.exchange.settings.file_format import FileFormat
-from fedbucket.exchange.stores import Store
+from fedbucket.exchange.stores import ANY_SIZE, Store
+from fedbucket.exchange.weights import layout
 from fedbucket.learners.kinds import kind_of
 from fedbucket.models.input_check import InputCheck
 from fedbucket.models.scoring import write_predictions
@@ -34,7 +38,7 @@ from fedbucket.models.table_model import TableModel
 from fedbucket.results.names import Names
 from fedbucket.runs.client_buckets import read_client_for
 from fedbucket.runs.lookup import require_newest_model
-from fedbucket.runs.table_models import find_table_model
+from fedbucket.runs.table_models import find_table_model, read_file_model
 from fedbucket.tables.columns import parse_block
 from fedbucket.tables.parsing import read_blocks_to_score
 from fedbucket.tables.sources import Source
@@ -43,6 +47,7 @@ pages = Blueprint("scoring", __name__)
 
 _PREVIEW_ROWS = 10
 _OVERRIDE = "the box “Score it even if most of a column is out of range”"
+_OUTDATED = Notice("unfinished", "This model is not based on the study's final model.", remedy="Personalise that one.")
 _TYPED = FileFormat(encoding="utf-8", separator=",", decimal=".")
 
 
@@ -97,11 +102,28 @@ def _open_model(name: str) -> TableModel:
     settings = read_settings(store, name)
     if reason := explain_no_scoring(settings):
         raise TaskError(reason)
-    model = find_table_model(party.source, name)
+    model = _open_own_model(name, store) if _wants_own_model() else find_table_model(party.source, name)
     model.require_fitted(name)
     model = model.at_site(read_client(party.client_file).id)
     early = _describe_early_end(store, settings)
     return replace(model, notices=(Notice("unfinished", early), *model.notices)) if early else model
+
+
+def _wants_own_model() -> bool:
+    return request.values.get("model") == "own"
+
+
+def _open_own_model(name: str, store: Store) -> TableModel:
+    """Return the member's personalised model, with a warning if the study has a newer model than it is based on."""
+    file = locate_own_model(name)
+    if not file.is_file():
+        raise NotFound(f"There is no personalised model of {name} yet. Choose Personalise on the study's page.")
+    model = read_file_model(file)
+    newest = store.read(str(keys.Model(name, require_newest_model(store, name))), limit=ANY_SIZE)
+    is_current = layout.layout_of(file.read_bytes()).metadata.get("global_sha256") == sha256(newest)
+    if is_current and FINAL in layout.layout_of(newest).metadata:
+        return model
+    return replace(model, notices=(_OUTDATED, *model.notices))
 
 
 def _describe_early_end(store: Store, settings: FederationSettings) -> str | None:
@@ -188,6 +210,8 @@ def _render_forms(
         limit=UPLOAD_LIMIT,
         megabytes=UPLOAD_MEGABYTES,
         error=error,
+        is_own=_wants_own_model(),
+        has_own_model=locate_own_model(name).is_file(),
         names=names,
         outcome=describe_outcome(model, names),
         criteria=describe_criteria(model.table.include),
@@ -204,6 +228,7 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
         "scores.html",
         name=name,
         model=model,
+        is_own=_wants_own_model(),
         head=head,
         rows=[[*row[:-figures], *(cell and f"{float(cell):.6g}" for cell in row[-figures:])] for row in rows],
         count=check.rows,

@@ -76,7 +76,13 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
         progress = _read_progress(name)
         if prefers_report and progress["has_results"]:
             page = describe_page(read_recorded(name))
-            return render_document("result.html", name=name, no_scoring=progress["no_scoring"], **page)
+            return render_document(
+                "result.html",
+                name=name,
+                no_scoring=progress["no_scoring"],
+                can_personalize=progress["can_personalize"],
+                **page,
+            )
         return render("study.html", name=name, decision=decision, **progress)
     except UpgradeNeeded as error:
         if not is_own:
@@ -121,6 +127,7 @@ def _read_progress(name: str) -> dict[str, Any]:
         "kind": name_kind(settings),
         "has_model": kind_of(settings).has_model,
         "no_scoring": explain_no_scoring(settings),
+        "can_personalize": kind_of(settings).can_personalize,
         "pause": None if status.finished else 2 * choose_poll_interval(store),
     }
 

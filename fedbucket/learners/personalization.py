@@ -1,4 +1,4 @@
-"""What all ways of personalising a global model share: the folds, the choice of a strength, and the file."""
+"""What all ways of personalising a global model share: the folds, the loss, the choice of a strength, and the file."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -14,6 +14,7 @@ from fedbucket.exchange.model_file import PERSONALIZED, PRIVACY, TABLE
 from fedbucket.exchange.public import BASE
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.weights import layout
+from fedbucket.tables.encoding import Floats
 
 UNCHANGED = "the global model, unchanged"
 NOT_COVERED = (
@@ -95,3 +96,15 @@ def dump_personalized(model: Personalized, global_model: bytes, client: str, tab
     metadata |= {PERSONALIZED: client, PRIVACY: NOT_COVERED, "strength": model.strength}
     metadata["global_sha256"] = sha256(global_model)
     return layout.dump(model.tensors, metadata | ({TABLE: table.to_bytes().decode()} if table else {}))
+
+
+def measure_loss(scores: Floats, targets: NDArray[Any]) -> tuple[float, Floats]:
+    """Return the summed log loss of class numbers, or half the squared error of floats, and its derivative."""
+    if targets.dtype.kind == "f":
+        errors = scores - targets[:, None]
+        return float((errors**2).sum() / 2), errors
+    logits = np.column_stack([np.zeros(len(scores)), scores]) if scores.shape[1] == 1 else scores
+    logs, observed = logits - np.logaddexp.reduce(logits, axis=1, keepdims=True), (np.arange(len(targets)), targets)
+    residuals = np.exp(logs)
+    residuals[observed] -= 1
+    return -float(logs[observed].sum()), residuals[:, -scores.shape[1] :]

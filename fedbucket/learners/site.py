@@ -3,23 +3,30 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from math import inf
 from pathlib import Path
-from typing import Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.data import client_source
 from fedbucket.client.preflight import PreflightResult, RoundTime
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.errors import TaskError, TooFewRows
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table, TrainSettings
 from fedbucket.exchange.stores import Store
 from fedbucket.learners.evaluation.site_calibration import Miscalibration
-from fedbucket.learners.personalization import Personalized
+from fedbucket.learners.personalization import Indices, Personalized
 from fedbucket.learners.sums.min_rows import Cell
+from fedbucket.models.table_model import Predictor
 from fedbucket.results.scores import ConstantScores, Scores
+from fedbucket.tables.columns import Columns
+from fedbucket.tables.training_rows import read_training_rows
+
+if TYPE_CHECKING:
+    from fedbucket.learners.stacking.own_models import OwnModels
 
 Model = TypeVar("Model")
 
@@ -163,6 +170,38 @@ class Site(ABC, Generic[Model]):
         Args:
             train: how to train it, for a kind that reads `[train]`; None lets the kind choose.
         """
+        return None
+
+    @property
+    def has_own_models(self) -> bool:
+        """Whether fedbucket reads the site's inputs as columns, so that other table models can be fitted to them."""
+        return self.schema is not None and bool(self.schema.features)
+
+    @cached_property
+    def own_models(self) -> "OwnModels":
+        """The additive model and the boosted trees of the site's training rows; raises TooFewRows."""
+        from fedbucket.learners.stacking.own_models import fit_own_models  # no round needs it
+
+        assert self.schema is not None, "see has_own_models"
+        return fit_own_models(self.schema, *self.read_training_rows())
+
+    def find_own_models(self) -> "OwnModels | None":
+        """Return `own_models`; None without a table, or with too few rows."""
+        try:
+            return self.own_models if self.has_own_models else None
+        except TooFewRows:
+            return None
+
+    def read_training_rows(self) -> tuple[Columns, Indices]:
+        """Return the training rows of the site's table, and the person of each."""
+        assert self.schema is not None, "see has_own_models"
+        return read_training_rows(self.source, self.schema, self._find_holdout_key(), self.access.client.person)
+
+    def _find_holdout_key(self) -> bytes:
+        return b""
+
+    def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
+        """Return the scores of any table model, with the rows, metrics and jackknife groups of `score`."""
         return None
 
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Model]:

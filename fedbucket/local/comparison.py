@@ -14,7 +14,9 @@ from fedbucket.exchange.documents import Document
 from fedbucket.exchange.records import Metrics
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.local.executor import Executor, value_of
+from fedbucket.local.own_baselines import OwnScores
 from fedbucket.local.progress import Progress
+from fedbucket.results.comparison import BEST_ALONE, LOCAL_MODELS
 from fedbucket.results.scores import ConstantScores, Scores, ScoresBySet, average, gains
 from fedbucket.runs.folder import RunFolder
 
@@ -27,6 +29,7 @@ class Comparison(Document):
     Attributes:
         alone: by client, the scores of its local-only model.
         personalized: by client, the scores of the final model adapted to its data. The models are not kept.
+        own, pooled_boosting: for tables, each client's further local models, and boosted trees of all rows.
     """
 
     constant: dict[str, ConstantScores]
@@ -34,6 +37,16 @@ class Comparison(Document):
     pooled: dict[str, Scores]
     alone: dict[str, dict[str, Scores]]
     personalized: dict[str, dict[str, Scores]] = Field(default_factory=dict)
+    own: dict[str, OwnScores] = Field(default_factory=dict)
+    pooled_boosting: dict[str, Scores] = Field(default_factory=dict)
+
+    def list_local(self, client: str, set_name: str) -> dict[str, Scores]:
+        """Return the scores of a client's local models on one set. With too few rows for a choice, it has one."""
+        alone, own = self.alone.get(client, {}), self.own.get(client)
+        models = {"alone": alone}
+        if self.own:
+            models |= {"alone_boosting": own.boosting, BEST_ALONE: own.better} if own else {BEST_ALONE: alone}
+        return {model: by_set[set_name] for model, by_set in models.items() if set_name in by_set}
 
 
 NOTHING = Comparison(constant={}, federated={}, pooled={}, alone={})
@@ -57,17 +70,20 @@ def compare(
             return stored
     constant, federated = pool.submit("constant"), pool.submit("last_model", last)
     by_set: ScoresBySet = value_of(federated)
-    trained, personalized = {}, {}
+    comparison = Comparison(constant=value_of(constant), federated=dict(by_set), pooled={}, alone={})
     if baselines is not None and by_set:
+        pooled_boosting = pool.submit("pooled_boosting")
         trained = _train_baselines(pool, roster, show, baselines)
-        personalized = _personalize(pool, roster, last, show, baselines)
-    comparison = Comparison(
-        constant=value_of(constant),
-        federated=dict(by_set),
-        pooled=trained.pop(_POOLED, {}),
-        alone=trained,
-        personalized=personalized,
-    )
+        own, personalized = _fit_own_models(pool, roster, last, show, baselines)
+        comparison = Comparison(
+            constant=comparison.constant,
+            federated=comparison.federated,
+            pooled=trained.pop(_POOLED),
+            alone=trained,
+            personalized=personalized,
+            own=own,
+            pooled_boosting=value_of(pooled_boosting),
+        )
     run.comparison.write_bytes(comparison.to_bytes())
     return comparison
 
@@ -86,18 +102,22 @@ def _train_baselines(
     return scores
 
 
-def _personalize(
+def _fit_own_models(
     pool: Executor, roster: Sequence[str], last: int, show: Progress, seconds: float
-) -> dict[str, dict[str, Scores]]:
+) -> tuple[dict[str, OwnScores], dict[str, dict[str, Scores]]]:
     seconds_per_client = seconds / 2 / len(roster)  # as long as a local-only model
-    jobs = {client: pool.submit("personalized", client, last, seconds_per_client) for client in roster}
-    scores = {}
+    jobs = {client: pool.submit("own_models", client, last, seconds_per_client) for client in roster}
+    own, personalized = {}, {}
     for number, (client, future) in enumerate(jobs.items(), start=1):
-        if by_set := value_of(future):
-            scores[client] = dict(by_set)
-            show.step("personalised models", number, len(jobs))
+        own_scores, by_set = value_of(future)
+        if own_scores:
+            own[client] = own_scores
+        if by_set:
+            personalized[client] = dict(by_set)
+        if own_scores or by_set:
+            show.step("personalised models" if by_set else "each site's own models", number, len(jobs))
     show.end()
-    return scores
+    return own, personalized
 
 
 def in_summary(comparison: Comparison, roster: Sequence[str]) -> dict[str, Any]:
@@ -105,20 +125,21 @@ def in_summary(comparison: Comparison, roster: Sequence[str]) -> dict[str, Any]:
 
     A client without held-out rows is evaluated on the test set.
     """
-    alone = {client: comparison.alone[client][""] for client in roster if "" in comparison.alone.get(client, {})}
     others = {"constant": comparison.constant.get(""), "pooled": comparison.pooled.get("")}
-    others["alone"] = average(list(alone.values())) if alone else None
+    if comparison.pooled_boosting:
+        others["pooled_boosting"] = comparison.pooled_boosting.get("")
+    metrics: dict[str, Any] = {model: _get_metrics(scores) for model, scores in others.items()}
+    local = {client: comparison.list_local(client, "") for client in roster}
+    for model in LOCAL_MODELS if comparison.own else ("alone",):
+        by_client = {client: own[model] for client, own in local.items() if model in own}
+        metrics[model] = {client: scores.metrics for client, scores in by_client.items()}
+        others[model] = average(list(by_client.values())) if by_client else None
     federated = comparison.federated.get("")
     answers = {scores.answer for scores in comparison.constant.values()}
     return {
         "test_examples": federated.rows if federated else None,
         "constant": answers.pop() if len(answers) == 1 else "constant",
-        "metrics": {
-            "federated": _get_metrics(federated),
-            "constant": _get_metrics(others["constant"]),
-            "alone": {client: scores.metrics for client, scores in alone.items()},
-            "pooled": _get_metrics(others["pooled"]),
-        },
+        "metrics": {"federated": _get_metrics(federated), **metrics},
         "gains": {name: _dump_gains(federated, scores) for name, scores in others.items() if federated and scores},
         "by_client": {client: row for client in roster if (row := _summarize_client(comparison, client))},
     } | _summarize_personalized(comparison)
@@ -134,16 +155,21 @@ def _summarize_client(comparison: Comparison, client: str) -> dict[str, Any] | N
     set_name = client if client in comparison.federated else ""
     if (federated := comparison.federated.get(set_name)) is None:
         return None
-    alone = comparison.alone.get(client, {}).get(set_name)
-    models = {"constant": comparison.constant.get(set_name), "alone": alone, "federated": federated}
+    local = comparison.list_local(client, set_name)
+    models: dict[str, Scores | None] = {"constant": comparison.constant.get(set_name), **local, "federated": federated}
     models["personalized"] = personalized = comparison.personalized.get(client, {}).get(set_name)
     models["pooled"] = comparison.pooled.get(set_name)
-    return {
-        "rows": federated.rows,
-        "own": set_name == client,
-        "metrics": {name: scores.metrics for name, scores in models.items() if scores},
-        "gains": _dump_gains(federated, alone) if alone else {},
-    } | ({"personalized_gains": _dump_gains(personalized, alone)} if personalized and alone else {})
+    models["pooled_boosting"] = comparison.pooled_boosting.get(set_name)
+    metrics = {name: scores.metrics for name, scores in models.items() if scores}
+    row: dict[str, Any] = {"rows": federated.rows, "own": set_name == client, "metrics": metrics, "gains": {}}
+    for model, field in (("alone", "gains"), (BEST_ALONE, "gains_over_best_alone")):
+        if model in local:
+            row[field] = _dump_gains(federated, local[model])
+        if model in local and personalized:
+            row[f"personalized_{field}"] = _dump_gains(personalized, local[model])
+    if client in comparison.own:
+        row["best_alone_model"] = comparison.own[client].better_name
+    return row
 
 
 def _get_metrics(scores: Scores | None) -> Metrics | None:

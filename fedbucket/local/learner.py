@@ -19,6 +19,7 @@ from fedbucket.learners.kind import Functions
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.local.common_test_set import open_test_source, refuse_unfit_test
+from fedbucket.local.own_baselines import OwnScores, score_own_models, score_pooled_boosting
 from fedbucket.results.scores import Scores, ScoresBySet
 from fedbucket.runs.folder import FederationFolder, RunFolder
 
@@ -91,6 +92,18 @@ class LocalSites:
         """Return the scores of one model fitted on the data of `clients` to convergence, or for `seconds`."""
         site, *others = map(self._site, clients)
         return self._score(site.fit_baseline(others, seconds, self._federation.local.baseline_train), clients)
+
+    def pooled_boosting(self) -> ScoresBySet:
+        """Return the scores of boosted trees of all clients' rows; empty unless these are tables."""
+        return score_pooled_boosting([self._site(client) for client in self._roster], self._test)
+
+    def own_models(self, client: str, round_: int, seconds: float) -> tuple[OwnScores | None, ScoresBySet]:
+        """Return the scores of the client's own table models and of `personalized`, which share their fits."""
+        return score_own_models(self._site(client), self._test), self.personalized(client, round_, seconds)
+
+    def count_training_rows(self) -> int:
+        """Return how many rows all clients' sums cover."""
+        return sum(self._site(client).count_summed_rows() or 0 for client in self._roster)
 
     def personalized(self, client: str, round_: int, seconds: float) -> ScoresBySet:
         """Return the scores of global model `round_` after `client` personalises it; empty where it cannot."""

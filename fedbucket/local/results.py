@@ -79,6 +79,9 @@ def write_results(
     summary |= federation.kind.read_results(run.parent, finished.round) | dict(more or {})
     if summary.get("by_client") or settings.guarantee is None:  # exact figures are in the summary anyway
         summary |= count_local_rows(federation, run, finished.round)
+    if summary.get("by_client") and summary.get("evaluation"):
+        held_out = sum(scores.rows for client, scores in compared.federated.items() if client)
+        summary["exact_rows"] = pool.call("count_training_rows") + held_out
     if ending.learned and not settings.uses_sums:
         summary |= measure_gradients(pool, settings, finished.round) | {"near_constant": is_near_constant(summary)}
     site_notices = list_site_notices(settings, federation.local.rows_without_site, federation.local.sites_per_person)

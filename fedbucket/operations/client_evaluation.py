@@ -65,11 +65,14 @@ def evaluate_global_model(
             f"{client.data}: expected training rows and held-out rows, which the evaluation needs. A task returns them "
             "for the split 'validation'; for a table, run `fedbucket check` on this client"
         )
+    own = site.find_own_models()
     return ClientEvaluation(
         federation=federation,
         round=newest,
         federated=federated,
         alone=local_only,
+        alone_boosting=site.score_predictor(own.boosting) if own else None,
+        best_alone=site.score_predictor(own.better) if own else None,
         constant=site.score_constant(),
         notices=tuple(notices),
     )

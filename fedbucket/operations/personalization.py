@@ -1,16 +1,25 @@
 """A client adapts a global model to its own rows. Nothing is sent, and no budget is charged."""
 
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from fedbucket.deployment.sites import open_agreed_site
-from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import FedbucketError, InvalidTensorFile, NotFound, SettingsError, TaskError
+from fedbucket.exchange.model_file import PERSONALIZED
+from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
 from fedbucket.exchange.settings.models import MODELS
+from fedbucket.exchange.stores import ANY_SIZE, Store
+from fedbucket.exchange.weights import layout
+from fedbucket.files import replacing
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.personalization import Personalized, dump_personalized
 from fedbucket.learners.site import SiteAccess
+from fedbucket.results.comparison import BEST_ALONE
 from fedbucket.results.scores import Scores
+from fedbucket.runs.lookup import require_newest_model
 
 
 @dataclass(frozen=True)
@@ -19,12 +28,18 @@ class Personalization:
 
     Attributes:
         file: the model as a safetensors file.
-        scores: of "federated" and "personalized" on the client's held-out rows; empty if it has none.
+        scores: of "federated", "personalized" and, for a table, "best_alone" on the held-out rows; empty without any.
     """
 
     model: Personalized
     file: bytes
     scores: dict[str, Scores]
+
+    def save(self, path: Path) -> None:
+        """Write the file, for its owner alone."""
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with replacing(path, is_private=True) as draft:
+            draft.write_bytes(self.file)
 
 
 def personalize(
@@ -53,6 +68,10 @@ def personalize(
     after = site.score(model)
     before = site.score(site.open_model(global_model)) if after else None
     scores = {"federated": before, "personalized": after} if before and after else {}
+    own = site.find_own_models() if scores else None
+    best_alone = site.score_predictor(own.better) if own else None
+    if best_alone is not None:
+        scores[BEST_ALONE] = best_alone
     return Personalization(personalized, file, scores)
 
 
@@ -65,3 +84,35 @@ def refuse_unless_personalizable(settings: FederationSettings) -> None:
         f'{settings.name} has table.model = "{settings.table.model}", which cannot be personalised: expected a '
         f"PyTorch task or one of {others}"
     )
+
+
+def read_newest_model(client: ClientSettings, store: Store, name: str) -> tuple[FederationSettings, bytes]:
+    """Return a federation's settings and newest global model; raises FedbucketError unless the client can adapt it."""
+    settings = read_settings(store, name)
+    refuse_unless_personalizable(settings)
+    newest = require_newest_model(store, name)
+    require_usable(client, settings, kind_of(settings).is_fitted(store, newest))
+    return settings, store.read(str(keys.Model(name, newest)), limit=ANY_SIZE)
+
+
+def require_usable(client: ClientSettings, settings: FederationSettings, has_learned: bool) -> None:
+    """Raise FedbucketError unless the client is on the roster, and there is a trained model."""
+    if client.id not in settings.roster:
+        raise SettingsError(client.id, [f"expected a client of {settings.name}: {', '.join(settings.roster)}"])
+    if not has_learned:
+        raise NotFound(f"{settings.name} has no trained model yet: `fedbucket status` shows how far it is")
+
+
+def locate_model(folder: Path, federation: str, client: str) -> Path:
+    """Return the default place of a personalised model, given the folder of the client's settings."""
+    return folder / "models" / federation / f"personalized-{client}.safetensors"
+
+
+def refuse_overwriting(out: Path, remedy: str) -> None:
+    """Raise FedbucketError unless `out` is new or an earlier personalised model."""
+    if not out.exists():
+        return
+    with suppress(InvalidTensorFile):
+        if out.is_file() and PERSONALIZED in layout.layout_of(out.read_bytes()).metadata:
+            return
+    raise FedbucketError(f"{out} exists and is not a personalised model: {remedy}")

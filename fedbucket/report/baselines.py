@@ -7,7 +7,7 @@ from typing import Any
 
 from fedbucket.exchange.notices import Notice
 from fedbucket.report.facts import Run
-from fedbucket.results.comparison import Result, metric_order
+from fedbucket.results.comparison import BEST_ALONE, LOCAL_MODELS, MODEL_ORDER, Result, metric_order
 from fedbucket.results.exhibits import CI, Axis, Exhibit, Figure, Mark, RoundsPlot, Row, Table
 from fedbucket.results.gains import PERSONALIZED_NOTE, gains_of, who_loses, worst_first
 from fedbucket.results.lenient import mapping
@@ -15,8 +15,14 @@ from fedbucket.results.rounding import NOT_GIVEN
 from fedbucket.results.study import Answer, StudyResult
 from fedbucket.wording import SPACE, count, gained, label, metric, model_label, sentence, series
 
-_MODELS = ("federated", "alone", "pooled", "constant", "personalized")
 _BY_CLIENT = ("constant", "alone", "federated", "personalized", "pooled")
+_BY_CLIENT_OF_TABLES = (BEST_ALONE, "federated", "personalized", "pooled_boosting")
+_BASELINES_OF_TABLES = ("constant", "alone", "alone_boosting", "pooled", "pooled_boosting")
+_MEANS_OF_TABLES = ("federated", "personalized", BEST_ALONE, *reversed(_BASELINES_OF_TABLES))
+_BOOSTING = (
+    "Local-only and pooled models are of the federated model's kind, and boosting is gradient-boosted trees. The "
+    "better local model is a site's additive model or its boosting, chosen by cross-validation on its training rows."
+)
 _NEAR_CONSTANT = Notice(
     "no-better-than-constant",
     "The model is not clearly better than the constant baseline, so it has learned little or nothing.",
@@ -51,7 +57,7 @@ def present_comparison(run: Run, summary: Mapping[str, Any]) -> StudyResult:
         context=tuple(context),
         notices=tuple(notices),
         exhibits=tuple(exhibits),
-        details=(*by_client[1:], *gradients),
+        details=(*_tabulate_baselines(run), *by_client[1:], *gradients),
         methods=tuple(_describe_methods(run)),
     )
 
@@ -81,7 +87,7 @@ def _average_sites(run: Run, name: str) -> dict[str, float]:
     clients = [client for client in run.by_client if name in client.results]
     values = [client.results[name].values for client in clients]
     weights = [max(client.rows, 1) for client in clients]
-    common = [model for model in _MODELS if all(model in each for each in values)]
+    common = [model for model in MODEL_ORDER if all(model in each for each in values)]
     return {model: fmean([each[model] for each in values], weights) for model in common}
 
 
@@ -90,9 +96,19 @@ def _answer_for_own_rows(run: Run, name: str) -> Answer:
     better = sum(gain.gain > 0 for gain in gains.values())
     after = (
         f" with the federated model: its mean {label(name)} was {metric(name, means['federated'])}, against "
-        f"{metric(name, means['alone'])} for local-only models."
+        f"{_quote_local(name, means)}."
     )
     return Answer("On their own held-out rows, ", f"{better} of {len(gains)} sites did better", after)
+
+
+def _quote_local(name: str, values: Mapping[str, float]) -> str:
+    if BEST_ALONE in values:
+        return f"{metric(name, values[BEST_ALONE])} for each site's better local model"
+    return f"{metric(name, values['alone'])} for local-only models"
+
+
+def _has_boosting(run: Run) -> bool:
+    return any(client.best_alone_model for client in run.by_client)
 
 
 def _count_ties(run: Run, name: str) -> Iterator[str]:
@@ -114,10 +130,16 @@ def _tabulate_means(run: Run, name: str) -> Table:
     results = {sentence(_OWN_ROWS): Result(name, _average_sites(run, name), {})}
     if name in run.results:
         results[f"A common set of {_describe_test_set(run)}"] = run.results[name]
-    models = _list_models(results.values(), _MODELS[:-1])
+    models = _list_models(results.values(), MODEL_ORDER[:-1])
     head = (_heading(name), *(sentence(model_label(model, run.constant)) for model in models))
     rows = tuple(Row(place, tuple(_format_values(result, models))) for place, result in results.items())
     notes = ("Means over the sites are weighted by their held-out rows.", *filter(None, [_describe_split(run)]))
+    if _has_boosting(run):  # too many models for one line
+        head, notes = ("Model", *results), (*notes, _BOOSTING)
+        models = _list_models(results.values(), _MEANS_OF_TABLES)
+        cells = zip(*(_format_values(result, models) for result in results.values()), strict=True)
+        labels = (sentence(model_label(model, run.constant)) for model in models)
+        rows = tuple(Row(heading, own) for heading, own in zip(labels, cells, strict=True))
     notes += (_OUTSIDE_EPSILON,) if run.private else ()
     return Table("means", f"Mean {label(name)} of each model", head, rows, notes)
 
@@ -142,8 +164,9 @@ def _answer(run: Run) -> Answer | None:
 
 
 def _compare(where: str, name: str, values: Mapping[str, float], run: Run) -> Answer:
-    phrases = {"alone": "for local-only models", "pooled": "for pooled training"}
-    others = [f"{metric(name, values[model])} {phrase}" for model, phrase in phrases.items() if model in values]
+    phrases = {"pooled": "for pooled training", "pooled_boosting": "for pooled boosting"}
+    others = [_quote_local(name, values)] if "alone" in values else []
+    others += [f"{metric(name, values[model])} {phrase}" for model, phrase in phrases.items() if model in values]
     if not others and "constant" in values:
         others = [f"{metric(name, values['constant'])} for the {run.constant}"]
     after = f", against {series(others)}." if others else "."
@@ -157,7 +180,8 @@ def _count_gains(run: Run) -> Iterator[str]:
     if len(gains) < 2:
         return
     phrases = []
-    for sign, model in ((1, "the federated model"), (-1, "their local-only model")):
+    local = "their better local model" if _has_boosting(run) else "their local-only model"
+    for sign, model in ((1, "the federated model"), (-1, local)):
         better = [gain for gain in gains if sign * gain.gain > 0]
         tested = [gain for gain in better if gain.low is not None and gain.high is not None]
         clear = sum(not (gain.low or 0.0) <= 0 <= (gain.high or 0.0) for gain in tested)
@@ -185,14 +209,18 @@ def _format_values(result: Result, models: Iterable[str]) -> list[str]:
 def _list_test_tables(run: Run) -> Iterator[Table]:
     if not run.results:
         return
-    models = _list_models(run.results.values(), _MODELS)
+    models = _list_models(run.results.values(), MODEL_ORDER)
     headings = {model: sentence(model_label(model, run.constant)) for model in models}
-    if "alone" in headings:
-        headings["alone"] += " (mean)"
+    for model in headings.keys() & LOCAL_MODELS:
+        headings[model] += " (mean)"
     rows = tuple(Row(label(name), tuple(_format_values(result, models))) for name, result in run.results.items())
     notes: tuple[str, ...] = (_NO_NOISE,) if "alone" in models else ()
+    notes += (_BOOSTING,) if BEST_ALONE in models else ()
+    notes += (_OUTSIDE_EPSILON,) if BEST_ALONE in models and run.private else ()
     yield Table("test-set", f"Performance on {_describe_test_set(run)}", ("Measure", *headings.values()), rows, notes)
     compared = [model for model in models if any(model in result.gains for result in run.results.values())]
+    if BEST_ALONE in compared:
+        compared = [model for model in compared if model not in ("alone", "alone_boosting")]
     if compared:
         rows = tuple(
             Row(label(name), tuple(gained(name, result.gains[m]) if m in result.gains else NOT_GIVEN for m in compared))
@@ -205,7 +233,8 @@ def _list_test_tables(run: Run) -> Iterator[Table]:
 
 def _tabulate_clients(run: Run, name: str) -> Table:
     clients = [client for client in worst_first(run.by_client, name) if name in client.results]
-    models, gains = _list_models((client.results[name] for client in clients), _BY_CLIENT), gains_of(clients, name)
+    order, local = (_BY_CLIENT_OF_TABLES, "better local") if _has_boosting(run) else (_BY_CLIENT, "local-only")
+    models, gains = _list_models((client.results[name] for client in clients), order), gains_of(clients, name)
     factor, rows = 100 if name == "accuracy" else 1, []
     for client in clients:
         cells, mark = [f"{client.rows:,}", *_format_values(client.results[name], models)], None
@@ -221,15 +250,28 @@ def _tabulate_clients(run: Run, name: str) -> Table:
     notes = [*filter(None, [who_loses(run.by_client, name)]), f"Measured on each site's {where}."]
     head = ["Site", "Rows", *(sentence(model_label(model, run.constant)) for model in models)]
     if gains:
-        head.append(f"Federated gain over local-only ({CI})")
+        head.append(f"Federated gain over {local} ({CI})")
         notes += ["A positive gain favours the federated model, and the smallest comes first."]
         notes += [_POINTS] if name == "accuracy" else []
     notes += [PERSONALIZED_NOTE] if "personalized" in models else []
     notes += [_OUTSIDE_EPSILON] if run.private else []
-    axis = Axis("Gain over local-only", reference=0.0)
+    axis = Axis(f"Gain over {local}", reference=0.0)
     place = _list_client_metrics(run).index(name)
     stem = f"gain-by-site-{place + 1}" if place else "gain-by-site"
     return Table(stem, f"{_heading(name)} at each site", tuple(head), tuple(rows), tuple(notes), axis, len(head) - 2)
+
+
+def _tabulate_baselines(run: Run) -> Iterator[Table]:
+    """Yield the leading metric of every baseline at each site, with the local model that was chosen."""
+    if not _has_boosting(run):
+        return
+    name, rows = _list_client_metrics(run)[0], []
+    for client in (each for each in run.by_client if name in each.results):
+        values = _format_values(client.results[name], _BASELINES_OF_TABLES)
+        rows.append(Row(client.client, (*values, client.best_alone_model or "too few rows to choose")))
+    head = ("Site", *(sentence(model_label(model, run.constant)) for model in (*_BASELINES_OF_TABLES, BEST_ALONE)))
+    notes = (_BOOSTING, *([_OUTSIDE_EPSILON] if run.private else []))
+    yield Table("baselines-by-site", f"{_heading(name)} of the baselines at each site", head, tuple(rows), notes)
 
 
 def _heading(name: str) -> str:
@@ -284,3 +326,8 @@ def _describe_methods(run: Run) -> Iterator[str]:
     results = [*run.results.values(), *(result for client in run.by_client for result in client.results.values())]
     if any("alone" in result.values for result in results):
         yield f"{_NO_NOISE.replace(' are ', ' were ')} Confidence intervals of their differences are by the jackknife."
+    if _has_boosting(run):
+        yield (
+            "Gradient-boosted trees were fitted in the same way. Gains at a site are over its additive model or its "
+            "trees, whichever had the lower cross-validated loss on its training rows."
+        )

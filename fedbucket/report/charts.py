@@ -24,7 +24,7 @@ from fedbucket.report.svg import (
     text,
     ticks,
 )
-from fedbucket.results.comparison import Result
+from fedbucket.results.comparison import BEST_ALONE, Result
 from fedbucket.results.scores import is_error
 from fedbucket.wording import brief, metric, model_label, short
 
@@ -74,7 +74,8 @@ def curve_chart(result: Result, scored: Scores, void: Sequence[int], constant: s
     """
     scored = _drop_unscored(scored)
     known = [value for _, value in scored if value is not None]
-    others = {model: result.values[model] for model in ("pooled", "alone") if model in result.values}
+    drawn = _choose_baselines(result)
+    others = {model: result.values[model] for model in drawn if model in result.values}
     late, early = known[len(known) // 2 :], known[: len(known) // 2]
     levels = readable([*late, *others.values()], [*early, *result.values.values()])
     across = Scale(scored[0][0], scored[-1][0])
@@ -82,15 +83,23 @@ def curve_chart(result: Result, scored: Scores, void: Sequence[int], constant: s
     parts += level_axis(levels, height, _written(result.metric, levels))
     parts += round_axis(across, height, scored[0][0], scored[-1][0])
     for model, value in result.values.items():
-        if model != "federated" and levels.low <= value <= levels.high:
+        if model in (*drawn, "constant") and levels.low <= value <= levels.high:
             y = levels.down(value, height)
-            parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_=f"reference {model}"))
+            parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_=f"reference {_style(model)}"))
     parts.append(tag("svg", *_curve(result.metric, scored, across, levels, height), class_="clip", height=height))
     parts += _intervals(result, levels, height)
     parts += _ends(result.metric, ({"federated": known[-1]} if known else {}) | others, levels, height)
     values = {model_label(model, constant): value for model, value in result.values.items()}
     description = ", ".join(f"{model} {metric(result.metric, value)}" for model, value in values.items())
     return Chart(canvas(f"{result.metric} by round", f"{description}.", height + 30, parts), left=48, right=132)
+
+
+def _choose_baselines(result: Result) -> tuple[str, str]:
+    return "pooled", BEST_ALONE if BEST_ALONE in result.values else "alone"
+
+
+def _style(model: str) -> str:
+    return "alone" if model == BEST_ALONE else model
 
 
 def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
@@ -150,14 +159,14 @@ def _intervals(result: Result, levels: Scale, height: int) -> list[Markup]:
     """Return the interval of each baseline's difference from the federated model, as bars beside the plot."""
     sign = 1 if is_error(result.metric) else -1
     bars = []
-    for place, model in enumerate(("pooled", "alone")):
+    for place, model in enumerate(_choose_baselines(result)):
         gain = result.gains.get(model)
         if gain is not None and gain.low is not None and gain.high is not None:
             ends = [result.values["federated"] + sign * end for end in (gain.low, gain.high)]
             top, bottom = (min(height, max(0, levels.down(end, height))) for end in (max(ends), min(ends)))
             move = f"translate({6 + 6 * place} 0)"
             bars.append(
-                tag("line", x1="100%", x2="100%", y1=top, y2=bottom, transform=move, class_=f"interval {model}")
+                tag("line", x1="100%", x2="100%", y1=top, y2=bottom, transform=move, class_=f"interval {_style(model)}")
             )
     return bars
 
@@ -172,7 +181,7 @@ def _ends(name: str, ends: Mapping[str, float], levels: Scale, height: int) -> l
             x="100%",
             dx=20,
             y=round(y + 4, 1),
-            class_=f"label {model}",
+            class_=f"label {_style(model)}",
         )
         for (model, value), y in zip(ends.items(), rows, strict=True)
     ]

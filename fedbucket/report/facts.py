@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fedbucket.results.comparison import ClientResult, Result, client_result, mean_of, results_of
+from fedbucket.results.comparison import LOCAL_MODELS, ClientResult, Result, client_result, mean_of, results_of
 from fedbucket.results.lenient import mapping, names, number, numbers, text
 
 
@@ -134,6 +134,7 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
     tested = number(summary.get("test_examples"))
     planned = number(summary.get("planned_rounds", summary.get("rounds")))
     metrics = mapping(summary.get("metrics"))
+    means = {model: mean_of(mapping(metrics.get(model))) for model in LOCAL_MODELS}
     clients = mapping(summary.get("by_client"))
     return Run(
         name=str(summary.get("name") or "unnamed"),
@@ -142,7 +143,7 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
         planned_rounds=None if planned is None else int(planned),
         clients=_clients(summary, lines),
         rounds=lines,
-        results=results_of({**metrics, "alone": mean_of(mapping(metrics.get("alone")))}, mapping(summary.get("gains"))),
+        results=results_of({**metrics, **means}, mapping(summary.get("gains"))),
         by_client=tuple(client_result(str(client), mapping(fields)) for client, fields in clients.items()),
         constant=str(summary.get("constant") or "constant"),
         test_examples=int(tested) if tested else None,

@@ -44,6 +44,8 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
         else _read_own_findings(settings, summary, not run.is_unfitted)
     )
     compared = present_comparison(run, summary)
+    if summary.get("evaluation") and own.answer and compared.answer and run.by_client and run.finished:
+        own, compared = _add_exact_figures(run, own, compared)
     privacy = _qualify_guarantee(state_privacy(run.privacy, settings), own.notices)
     clipped = kind_of(settings).list_clipped_columns() if settings else []
     notices = [*_list_run_warnings(run, own.flow is not None), *own.notices, *compared.notices, *privacy.notices]
@@ -121,6 +123,16 @@ def _qualify_guarantee(privacy: Privacy, notices: Sequence[Notice]) -> Privacy:
         brief=f"{privacy.brief}, which does not hold, {reason}",
         sentence=f"The noise was calibrated to {privacy.brief}. That guarantee does not hold, {reason}.",
     )
+
+
+def _add_exact_figures(run: Run, own: StudyResult, compared: StudyResult) -> tuple[StudyResult, StudyResult]:
+    """Return both parts of a table model's local run. Its exact figures lead if the study has released none."""
+    if run.private and compared.answer is not None:
+        after = f"{compared.answer.after.removesuffix('.')} (exact figures, not covered by ε)."
+        compared = replace(compared, answer=compared.answer._replace(after=after))
+    if not own.estimates.keys() & {"auc", "r2"}:
+        own = replace(own, answer=None, released_answer=own.answer)
+    return own, compared
 
 
 def _choose_answer(run: Run, own: StudyResult, compared: StudyResult) -> Answer | None:

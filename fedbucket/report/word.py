@@ -28,6 +28,7 @@ _MOST_COLUMNS = 7  # of values in one table; a wider one is continued in another
 
 def write_document(result: StudyResult, title: str) -> bytes:
     """Return the document as the content of a .docx file."""
+    result = result.as_released()
     tables = [*result.list_tables(), *([result.flow.table] if result.flow else [])]
     document = _create_document(title, is_wide=any(len(table.head) > _MOST_UPRIGHT for table in tables))
     document.add_heading(plain_text(title), 1)

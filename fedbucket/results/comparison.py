@@ -5,10 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from statistics import fmean
-from typing import Any
+from typing import Any, Literal
 
-from fedbucket.results.lenient import mapping, number, numbers
+from fedbucket.results.lenient import mapping, number, numbers, text
 from fedbucket.results.scores import Gain
+
+LocalModel = Literal["additive", "boosting"]
+
+BEST_ALONE = "best_alone"
+"""A site's additive model or its boosted trees, whichever has the lower cross-validated loss on its training rows."""
+LOCAL_MODELS = ("alone", "alone_boosting", BEST_ALONE)
+MODEL_ORDER = ("federated", *LOCAL_MODELS, "pooled", "pooled_boosting", "constant", "personalized")
 
 _LEADING = ("auc", "log_loss", "calibration_error", "predicted_over_observed", "accuracy", "r2")
 
@@ -18,7 +25,7 @@ class Result:
     """One metric of all models on the same rows.
 
     Attributes:
-        values: by model: federated, alone, personalized, pooled, constant, where measured.
+        values: by the names in `MODEL_ORDER`, where measured.
         gains: the federated model's gain over each baseline.
     """
 
@@ -34,7 +41,8 @@ class ClientResult:
     Attributes:
         rows: the number of rows evaluated.
         own: whether they are the client's held-out rows instead of the common test set.
-        personalized_gains: the gain of its personalised model over its local-only model, by metric.
+        personalized_gains: the gain of its personalised model over its better local model, by metric.
+        best_alone_model: which one that is; None if it has only one.
     """
 
     client: str
@@ -42,6 +50,7 @@ class ClientResult:
     own: bool
     results: Mapping[str, Result]
     personalized_gains: Mapping[str, Gain] = field(default_factory=dict)
+    best_alone_model: str | None = None
 
 
 def metric_order(names: Iterable[str]) -> list[str]:
@@ -63,10 +72,12 @@ def results_of(models: Mapping[str, Any], gains: Mapping[str, Any]) -> dict[str,
 
 
 def client_result(client: str, found: Mapping[str, Any]) -> ClientResult:
-    results = results_of(mapping(found.get("metrics")), {"alone": found.get("gains")})
-    stated = mapping(found.get("personalized_gains"))
+    gains = {"alone": found.get("gains"), BEST_ALONE: found.get("gains_over_best_alone")}
+    results = results_of(mapping(found.get("metrics")), gains)
+    stated = mapping(found.get("personalized_gains_over_best_alone", found.get("personalized_gains")))
     personalized = {name: gain for name in results if (gain := _gain(stated.get(name)))}
-    return ClientResult(client, int(number(found.get("rows")) or 0), bool(found.get("own")), results, personalized)
+    rows, chosen = int(number(found.get("rows")) or 0), text(found.get("best_alone_model"))
+    return ClientResult(client, rows, bool(found.get("own")), results, personalized, chosen)
 
 
 def _gain(found: object) -> Gain | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 
-from fedbucket.results.comparison import ClientResult
+from fedbucket.results.comparison import BEST_ALONE, ClientResult
 from fedbucket.results.scores import Gain
 from fedbucket.wording import count, gained, sentence, some
 
@@ -22,8 +22,9 @@ def worst_first(clients: Sequence[ClientResult], metric: str) -> list[ClientResu
 
 
 def gains_of(clients: Sequence[ClientResult], metric: str) -> dict[str, Gain]:
-    """Return each client's gain of the federated model over its local-only model, where both were measured."""
-    by_client = {each.client: each.results[metric].gains.get("alone") for each in clients if metric in each.results}
+    """Return each client's gain of the federated model over its better local model, where both were measured."""
+    measured = {each.client: each.results[metric].gains for each in clients if metric in each.results}
+    by_client = {client: gains.get(BEST_ALONE, gains.get("alone")) for client, gains in measured.items()}
     return {client: gain for client, gain in by_client.items() if gain is not None}
 
 

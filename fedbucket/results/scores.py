@@ -51,6 +51,8 @@ class ClientEvaluation(Document):
         alone: trained to convergence on the client's data only, without noise; None unless rows are `held_out`.
         constant: None for a NumPy task, whose targets only its own code sees, and unless rows are `held_out`.
         held_out: false for a model that was fitted on all rows, whose scores on them are optimistic.
+        alone_boosting, best_alone: of a table, the client's boosted trees, and the better of those and its additive
+            model by cross-validation.
         notices: what the client must know before it uses the model.
     """
 
@@ -60,6 +62,8 @@ class ClientEvaluation(Document):
     alone: Scores | None
     constant: ConstantScores | None
     held_out: bool = True
+    alone_boosting: Scores | None = None
+    best_alone: Scores | None = None
     notices: tuple[Notice, ...] = ()
 
 

@@ -1,7 +1,7 @@
 """A study's result as every output renders it: the terminal, the report, the console and the exports."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from fedbucket.exchange.notices import Notice, list_warning_texts
@@ -39,6 +39,7 @@ class StudyResult:
         data: the same numbers with every digit, one table per CSV file.
         main_figures: those behind the answer, unless they are `estimates`. Its columns start as `ESTIMATE_COLUMNS`.
         last_stage: what the flow of rows calls those that were used.
+        released_answer: the study's own answer, where `answer` has a local run's exact figures instead.
     """
 
     title: str
@@ -53,6 +54,15 @@ class StudyResult:
     last_stage: str = "Analysed"
     flow: Flow | None = None
     privacy: Privacy | None = None
+    released_answer: Answer | None = None
+
+    def as_released(self) -> "StudyResult":
+        """Return the result that leads with what the study has released, as a publication must."""
+        if self.released_answer is None:
+            return self
+        context = (str(self.answer), *self.context)
+        return replace(self, answer=self.released_answer, context=context, released_answer=None)
+
     main_figures: DataTable | None = None
 
     @property

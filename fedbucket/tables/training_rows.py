@@ -1,4 +1,4 @@
-"""A file's training rows together with the person of each, for cross-validation."""
+"""A file's rows for a site's own models: the training rows with their persons, and those of a test set."""
 
 from pathlib import Path
 
@@ -6,19 +6,32 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.exchange.settings import Table
-from fedbucket.tables.columns import Columns
+from fedbucket.tables.columns import Columns, read_split
 from fedbucket.tables.encoding import Splitter
 from fedbucket.tables.parsing import read_blocks
 
 
-def read_training_rows(path: str | Path, table: Table, holdout_key: bytes = b"") -> tuple[Columns, NDArray[np.int64]]:
+def read_training_rows(
+    path: str | Path, table: Table, holdout_key: bytes = b"", own_person: str | None = None
+) -> tuple[Columns, NDArray[np.int64]]:
     """Return the training rows in the file's order, each with weight 1, and the index of each row's person.
 
-    Without a person column, every row counts as a person of its own.
+    If the table has no person column, the site's `own_person` serves. A row without either is a person of its own.
     """
-    splitter = Splitter(table, path, holdout_key)
+    own_person = None if table.person else own_person
+    rows = read_split(path, table, with_persons=True, holdout_key=holdout_key, own_person=own_person).training
+    persons = np.arange(len(rows)) if rows.persons is None else rows.persons
+    if rows.own_persons is not None:
+        _, first_rows, person_of_row = np.unique(rows.own_persons, return_index=True, return_inverse=True)
+        persons = np.where(rows.own_persons == 0, persons, first_rows[person_of_row])
+    return Columns(rows.values, rows.weights), persons
+
+
+def read_all_rows(path: str | Path, table: Table) -> Columns:
+    """Return the rows of a test set in the file's order. It needs no person column."""
+    table = table.model_copy(update={"person": None})
+    splitter = Splitter(table, path, b"")
     for block in read_blocks(path, table, table.read_columns):
         splitter.add(block)
-    is_training = ~splitter.held_out()
-    persons = np.arange(len(is_training)) if table.person is None else splitter.persons()
-    return Columns(splitter.parsed(), np.ones(len(is_training))).take(is_training), persons[is_training]
+    parsed = splitter.parsed()
+    return Columns(parsed, np.ones(len(parsed[table.target])))

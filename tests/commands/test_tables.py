@@ -144,7 +144,7 @@ def test_the_released_sequence_of_commands_works_on_the_additive_model(said: Sai
     summary = json.loads(said("run", path, "--rounds", 3, "--set", "train.learning_rate=2", "--json"))
     assert (summary["rounds"], summary["settings"]["rounds"]) == (9, 3)
     assert "does not use train.learning_rate" in caplog.text
-    assert set(summary["by_client"]["north"]["metrics"]) == {"constant", "alone", "federated", "pooled", "personalized"}
+    assert set(summary["by_client"]["north"]["metrics"]) >= {"constant", "alone", "federated", "pooled", "personalized"}
     assert "21 rounds" in said(
         "start", path, "--parent", Path("bucket").resolve().as_uri(), "--task", "table", "--verbose"
     )
@@ -282,7 +282,8 @@ def test_decimal_commas_and_detection_limits_are_numbers(said: Said) -> None:
 
 
 def test_who_cannot_pay_is_not_counted_and_the_noise_stays_as_loud_as_is_said(said: Said) -> None:
-    said("new", "loans", "--model", "logistic", "--from", write("a", 100), write("b", 100, 1), write("c", 1000, 2))
+    files = write("a", 100), write("b", 100, 1), write("c", 1000, 2)
+    said("new", "loans", "--model", "logistic", "--no-secure-aggregation", "--from", *files)
     poor = Path("loans/clients/c.toml")
     poor.write_text(poor.read_text().replace("epsilon = 5.0 ", "epsilon = 0.5 "))
     found = json.loads(said("statistics", "loans/federation.toml", "--json"))
@@ -302,13 +303,6 @@ def test_statistics_are_masked_where_updates_are(said: Said) -> None:
         *(write(name, 200, seed) for seed, name in enumerate(["a", "b", "c", "d"])),
     )
     path = Path("loans/federation.toml")
-    text = path.read_text().replace("quorum = 2 ", "quorum = 4 ") + "\n[secure_aggregation]\n"
-    for client in ("a", "b", "c", "d"):
-        key = said("keygen", f"{client}.key")
-        text = text.replace(f'id = "{client}"\n', f'id = "{client}"\n{key}')
-        own = Path(f"loans/clients/{client}.toml")
-        own.write_text(own.read_text() + f'key = "../../{client}.key"\n')
-    path.write_text(text)
     found = json.loads(said("statistics", path, "--json"))
     assert found["error"] < np.sqrt(4 * 4 * 2) * 3.73, "clients share the noise"
     assert found["columns"]["outcome"]["counts"]["good"] == pytest.approx(300, abs=200)

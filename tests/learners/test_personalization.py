@@ -1,4 +1,4 @@
-"""The folds, the choice of a strength, and the adaptation of PyTorch and additive models."""
+"""The folds, the choice of a strength, and the adaptation of PyTorch models."""
 
 from math import nan
 
@@ -11,16 +11,11 @@ from torch.utils.data import TensorDataset
 from fedbucket.exchange.errors import TaskError, TooFewRows
 from fedbucket.exchange.settings import Table, validate
 from fedbucket.exchange.weights import layout
-from fedbucket.learners.additive.baseline import fit_without_noise
-from fedbucket.learners.additive.model import AdditiveModel
-from fedbucket.learners.additive.personalization import personalize_additive
-from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.neural.evaluation import evaluate
 from fedbucket.learners.neural.personalization import personalize_module
 from fedbucket.learners.neural.task import task_of
 from fedbucket.learners.neural.weights import arrays_of
 from fedbucket.learners.personalization import UNCHANGED, choose_candidate, split_folds
-from fedbucket.tables.columns import Columns
 from fedbucket.tables.training_rows import read_training_rows
 
 X = torch.randn(240, 2, generator=torch.Generator().manual_seed(0))
@@ -110,22 +105,3 @@ def test_frozen_weights_and_batch_statistics_stay():
     _, _, result, sent = personalize(model, TensorDataset(X, Y), [[0.0, -1.0], [0.0, 1.0]])
     changed = {name for name in sent if not np.array_equal(result.tensors[name], sent[name])}
     assert changed == {"1.weight", "1.bias", "2.weight", "2.bias"}
-
-
-def draw(table, seed, shift=0.0, ward_effect=0.0, count=600):
-    random = np.random.default_rng(seed)
-    x, ward = random.normal(size=count), random.integers(2, size=count).astype(np.int32)
-    y = 2 * x + shift + ward_effect * (2 * ward - 1) + random.logistic(size=count)
-    edges = {2: [0.0], 3: [-1.5, 1.5]}.get(len(table.classes))
-    return Columns({"x": x, "ward": ward, "y": np.digitize(y, edges) if edges else 100 + 50 * y}, np.ones(count))
-
-
-@pytest.mark.parametrize("levels", ["", "ny", "lmh"])
-def test_an_additive_model_learns_a_clients_own_level_and_effect_and_is_not_harmed_without_them(levels):
-    table = make_table({"kind": "category", "levels": list(levels)} if levels else {"kind": "numeric"})
-    federated, name = fit_without_noise(table, draw(table, 0)), "log_loss" if levels else "mae"
-    for differences, ratio in (({"shift": 2.0}, 0.85), ({"ward_effect": 2.0}, 0.85), ({}, 1.03)):
-        rows, test = draw(table, 1, **differences), draw(table, 2, **differences, count=2000)
-        own = AdditiveModel.from_state(table, personalize_additive(federated, rows, np.arange(len(rows))).tensors)
-        before, after = (measure(each.outputs(test.values), test.values["y"])[name] for each in (federated, own))
-        assert after < ratio * before, differences

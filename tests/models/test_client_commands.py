@@ -60,7 +60,7 @@ def test_client_evaluate_agrees_with_the_local_run(trained, tmp_path):
     found = json.loads(cli("client", "evaluate", deploy(trained(), tmp_path), "--json").stdout)
     expected = json.loads((trained() / "summary.json").read_text())["by_client"]["a"]
     assert found.keys() >= {"federation", "round", "federated", "alone", "constant", "held_out", "notices", "privacy"}
-    for model in ("federated", "alone", "constant"):
+    for model in ("federated", "alone", "alone_boosting", "best_alone", "constant"):
         assert found[model]["metrics"] == pytest.approx(expected["metrics"][model])
 
 

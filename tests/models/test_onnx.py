@@ -1,6 +1,7 @@
 """`fedbucket export --to onnx`, run by onnxruntime."""
 
 import random
+import shutil
 from datetime import UTC, datetime, timedelta
 
 import numpy as np
@@ -9,22 +10,34 @@ import pandas as pd
 import pytest
 from onnx import TensorProto, helper
 
+import fedbucket
 from fedbucket.models.onnx_dates import can_parse, parse_dates
 from fedbucket.models.onnx_graph import Graph
 from fedbucket.tables.cells import day
-from tests.models.studies import AWKWARD, EVERY_MODEL, cli, outputs, predicted, rows, write_table
+from tests.models.studies import AWKWARD, EVERY_MODEL, TARGETS, cli, outputs, predicted, rows, write_table
+
+
+def personalize(run, target, folder):
+    """Return the stack of a site that needs trees: in two wards, its ages are reversed."""
+    own = ([row[0], 110 - row[1] if "th" in row[3] else row[1], *row[2:]] for row in rows(400, target))
+    write_table(folder / "a.csv", own)
+    client, file = shutil.copy(run.parents[1] / "study/clients/a.toml", folder), folder / "own.safetensors"
+    cli("client", "personalize", client, "--run", run, "--out", file)
+    assert fedbucket.load(file).predictor.weights[2] > 0.3
+    return file
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(("model", "target"), EVERY_MODEL)
+@pytest.mark.parametrize(("model", "target"), [*EVERY_MODEL, *(("stack", target) for target in TARGETS)])
 def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model, target):
     awkward = [[*line.split(","), ""] for line in [*AWKWARD.splitlines()[1:], "8,inf,5,NULL, 01.01.2012 "]]
     table = write_table(tmp_path / "new.csv", [*awkward, *rows(200, target, 4)])
-    exported = cli("export", trained(model, target), "--to", "onnx", "--out", tmp_path).stdout.strip()
+    source = personalize(trained("additive", target), target, tmp_path) if model == "stack" else trained(model, target)
+    exported = cli("export", source, "--to", "onnx", "--out", tmp_path).stdout.strip()
     session, frame = onnxruntime.InferenceSession(exported), pd.read_csv(table, dtype=str, keep_default_na=False)
     feed = {name: frame[name].to_numpy(object) for name in ("ward", "seen")}
     feed |= {name: pd.to_numeric(frame[name], errors="coerce").to_numpy(float) for name in ("age", "dose")}
-    found, scored = session.run(None, feed), predicted(trained(model, target), table)
+    found, scored = session.run(None, feed), predicted(source, table)
     np.testing.assert_allclose(found[-1].reshape(len(frame), -1), outputs(scored), rtol=0, atol=1e-7)
     if target != "regression":
         assert found[0].tolist() == [row["prediction"] for row in scored]
@@ -32,7 +45,7 @@ def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model
         assert session.run(None, {name: values[part] for name, values in feed.items()})[-1] == pytest.approx(
             found[-1][part]
         )
-    assert "ε = 4" in session.get_modelmeta().custom_metadata_map["privacy"]
+    assert ("NOT covered" if model == "stack" else "ε = 4") in session.get_modelmeta().custom_metadata_map["privacy"]
 
 
 @pytest.mark.parametrize(

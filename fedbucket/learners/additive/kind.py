@@ -16,6 +16,7 @@ from fedbucket.learners.additive.methods import choose_learner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.table_model import load_additive
 from fedbucket.learners.kind import Description
+from fedbucket.learners.stacking.stack import WEIGHTS, load_stack
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import Study
 from fedbucket.models.table_model import Predictor, TableModel
@@ -46,6 +47,8 @@ class AdditiveKind(SumKind):
 
     @classmethod
     def load(cls, file: TableModelFile, source: str) -> TableModel:
+        if file.is_personalized and WEIGHTS in file.state:
+            return load_stack(file, source)
         return load_additive(file, source)
 
     @classmethod

@@ -7,13 +7,13 @@ from fedbucket.exchange.model_file import read_model_file
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.personalization import Personalized
 from fedbucket.learners.sums.site import SumSite
-from fedbucket.tables.training_rows import read_training_rows
+from fedbucket.models.table_model import Predictor
 
 
 class AdditiveSite(SumSite):
-    """Personalisation converges in a few steps, so it has no time limit."""
+    """Personalisation has no time limit, so that its result does not depend on the machine."""
 
-    def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, AdditiveModel]:
+    def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Predictor]:
         from fedbucket.learners.additive.personalization import personalize_additive  # imports SciPy's optimizers
 
         name = self.settings.name
@@ -21,7 +21,5 @@ class AdditiveSite(SumSite):
         if file is None or file.table != self.table:
             raise TaskError(f"the global model of {name} does not have the agreed [table]: run `fedbucket verify`")
         self.kind.load(file, name).require_fitted(name)
-        federated = AdditiveModel.from_state(self.table, file.state)
-        rows, persons = read_training_rows(self.source, self.table, self._sums.find_holdout_key(self.settings))
-        personalized = personalize_additive(federated, rows, persons)
-        return personalized, AdditiveModel.from_state(self.table, personalized.tensors)
+        federated = AdditiveModel.from_state(self.table, file.state).at_site(self.id)
+        return personalize_additive(federated, self.own_models)

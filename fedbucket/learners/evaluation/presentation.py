@@ -96,7 +96,7 @@ def _answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
 
 def _list_warnings(evaluation: Evaluation) -> Iterator[Notice]:
     if evaluation.withheld:
-        yield Notice("no-evaluation", f"There is no evaluation: {evaluation.withheld}.")
+        yield Notice("no-evaluation", f"The study released no evaluation: {evaluation.withheld}.")
     for name, reason in evaluation.withheld_metrics.items():
         yield Notice("withheld", f"The {label(name)} is withheld: {reason}.")
 

@@ -18,6 +18,7 @@ from fedbucket.learners.neural.evaluation import Tally, metrics_of_tally, predic
 from fedbucket.learners.neural.structures import count_rows, join_rows, map_tensors, select_rows
 from fedbucket.learners.neural.task import Task
 from fedbucket.results.scores import Answer, ConstantScores, Scores
+from fedbucket.tables.encoding import Floats
 
 _LOADED = 64  # training rows at a time, of which the targets are kept
 _GROUPS = 20  # of rows, each left out once: enough for an interval, and as many calls of metrics() for each model
@@ -28,6 +29,11 @@ def score(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu"
     if not task.has_own_metrics:
         return _score_tally(task, dataset, tally_split(task, module, dataset, device))
     return _scores(task, dataset, *predictions(task, module, dataset, device))
+
+
+def score_output(task: Task, dataset: Dataset[Any], output: Floats) -> Scores:
+    """Return the task's own metrics of an output for all of `dataset` that none of its modules has computed."""
+    return _scores(task, dataset, torch.from_numpy(output), _join_targets(task, dataset))
 
 
 def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: Dataset[Any]) -> ConstantScores:

@@ -1,10 +1,11 @@
 """A site of a PyTorch task."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from math import inf, isnan, nan
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, cast
 
+import numpy as np
 from torch.nn import Module
 from torch.utils.data import ConcatDataset, Dataset
 
@@ -32,13 +33,17 @@ from fedbucket.learners.neural.row_independence import (
     POSITIONAL_SPLIT,
     find_dependence,
 )
-from fedbucket.learners.neural.scoring import score, score_constant
+from fedbucket.learners.neural.scoring import score, score_constant, score_output
 from fedbucket.learners.neural.task import Task, first
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.learners.personalization import Personalized
 from fedbucket.learners.site import Site, SiteAccess
+from fedbucket.models.table_model import Predictor
 from fedbucket.results.scores import ConstantScores, Scores
+from fedbucket.tables.columns import read_split
+from fedbucket.tables.encoding import ends
 from fedbucket.tables.fitness import refuse_unfit
+from fedbucket.tables.training_rows import read_all_rows
 from fedbucket.wording import sentence, series
 
 if TYPE_CHECKING:
@@ -121,6 +126,17 @@ class NeuralSite(Site[Module]):
     def score(self, model: Module, test: str | None = None) -> Scores | None:
         rows = self._rows(test)
         return None if rows is None else score(self._task, model, rows, self._device)
+
+    def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
+        dataset, table = self._rows(test), self.schema
+        if dataset is None or table is None:
+            return None
+        rows = read_all_rows(test, table) if test else read_split(self.source, table).held_out
+        outputs = model.outputs(rows.values)[: len(cast(Sized, dataset))]  # the declared number may be lower
+        if table.classes:
+            return score_output(self._task, dataset, np.log(np.maximum(outputs, np.finfo(np.float64).tiny)))
+        low, high = ends(table.columns[table.target])
+        return score_output(self._task, dataset, np.clip(2 * (outputs - low) / (high - low) - 1, -1, 1))
 
     def measure(self, model: Module, test: str) -> Metrics:
         metrics, is_finite = evaluate_checked(self._task, model, self._test_set(test), "cpu")

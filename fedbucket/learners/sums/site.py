@@ -101,6 +101,9 @@ class SumSite(Site[Predictor]):
         rows = join_columns(list(self.split))
         return find_miscalibration(self.table, self.kind.localize(model, self.id).outputs(rows.values), rows)
 
+    def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
+        return self.score(model, test)
+
     def measure(self, model: Predictor, test: str) -> Metrics:
         rows = self.rows(test)
         return measure(model.outputs(rows.values), rows.values[self.table.target])
@@ -118,6 +121,9 @@ class SumSite(Site[Predictor]):
     def rows(self, test: str | None) -> Columns:
         """Return all rows of a test set or, without one, the site's held-out rows."""
         return self.split.held_out if test is None else self._read_test_set(test)
+
+    def _find_holdout_key(self) -> bytes:
+        return self._sums.find_holdout_key(self.settings)
 
     def _find_source(self) -> str:
         """Return the site's data. A deployed client leaves images in their bucket."""

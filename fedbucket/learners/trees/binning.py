@@ -131,7 +131,7 @@ class BinFinder:
             if index == self._inputs:
                 state["model.target"] = _standardize((lows + highs) / 2, highs - lows, counts)
                 continue
-            cuts = _choose_cuts((highs[:-1] + lows[1:]) / 2, counts, self._cuts)
+            cuts = choose_cuts((highs[:-1] + lows[1:]) / 2, counts, self._cuts)
             state["model.cuts"][index, : len(cuts)] = cuts
             state["model.ranges"][index] = lows[0], highs[-1]
         return state
@@ -144,7 +144,7 @@ def _make_grid(bits: int) -> Floats:
     return np.concatenate([-positive[:0:-1], positive])
 
 
-def _choose_cuts(gaps: Floats, counts: Floats, most: int) -> Floats:
+def choose_cuts(gaps: Floats, counts: Floats, most: int) -> Floats:
     """Return those gaps between occupied cells that give bins of about equal mass. A frequent value takes one bin."""
     if len(gaps) > most:
         mass = np.cumsum(np.minimum(counts, counts.sum() / (most + 1)))[:-1]

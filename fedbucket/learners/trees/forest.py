@@ -28,7 +28,7 @@ _BLOCK = 256  # rows whose candidate leaves stay in the processor's cache
 def empty_forest(schedule: Schedule) -> dict[str, Floats]:
     """Return the tensors of a forest without splits. `model.weights` has each side's curvature, for SHAP."""
     splits = (schedule.trees, SPLITS)
-    words = math.ceil(max(schedule.bins) / _WORD_BITS)
+    words = count_words(schedule.bins)
     return {
         "model.columns": np.full(splits, float(UNUSED)),
         "model.leaves": np.zeros(splits),
@@ -39,6 +39,11 @@ def empty_forest(schedule: Schedule) -> dict[str, Floats]:
         "model.gains": np.zeros(splits),
         "model.intercept": np.zeros(schedule.outputs),
     }
+
+
+def count_words(bins: tuple[int, ...]) -> int:
+    """Return the length of one split's row of `model.sides`, for inputs with so many bins."""
+    return math.ceil(max(bins) / _WORD_BITS)
 
 
 def pack_sides(goes_right: NDArray[np.bool_], words: int) -> Floats:

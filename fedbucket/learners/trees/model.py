@@ -6,7 +6,7 @@ from functools import cached_property
 import numpy as np
 
 from fedbucket.exchange.errors import InvalidTensorFile
-from fedbucket.exchange.settings import Table
+from fedbucket.exchange.settings import Category, Table
 from fedbucket.exchange.sums import State
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.binning import bin_rows
@@ -22,6 +22,12 @@ def read_schedule(table: Table, state: State) -> Schedule:
     if "model.losses" not in state or state["model.losses"].ndim != 2 or not len(state["model.losses"]):
         raise InvalidTensorFile("expected boosted trees, with the tensor 'model.losses'")
     return Schedule(table, len(state["model.losses"]))
+
+
+def count_bins(table: Table, cuts: Floats) -> tuple[int, ...]:
+    """Return the bins of each input, given the cuts of the numeric ones."""
+    columns = table.features.values()
+    return tuple(len(column.levels) + 1 if isinstance(column, Category) else cuts.shape[1] + 2 for column in columns)
 
 
 @dataclass(frozen=True)

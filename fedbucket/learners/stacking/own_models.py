@@ -1,0 +1,114 @@
+"""A site's own additive model and boosted trees, without noise, and their cross-validation."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.settings import Category, Table
+from fedbucket.learners.additive.baseline import fit_without_noise
+from fedbucket.learners.additive.defaults import refuse_too_wide
+from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.personalization import Indices, measure_loss, split_folds
+from fedbucket.learners.trees.local_boosting import fit_boosting
+from fedbucket.learners.trees.model import BoostedTrees
+from fedbucket.results.comparison import LocalModel
+from fedbucket.tables.columns import Columns, Parsed, join_columns
+from fedbucket.tables.encoding import Floats
+
+_FOLDS = 3
+_ENOUGH_ROWS = 2000  # validated ones, beyond which a further fold is not worth its time
+_SEED = 0  # of the rows and columns that a tree sees. It protects nothing, and equal rows give equal models
+_SITE = "\0site"  # the pooled trees' further input; no file has a column of this name
+
+
+@dataclass(frozen=True)
+class OwnModels:
+    """The local-only models of one site.
+
+    Attributes:
+        additive: None if the table is too wide for it.
+        rows: how many they were fitted on.
+        validated: the rows of the folds.
+        scores: of those rows, shape (n, outputs), from each model when it was fitted without them.
+    """
+
+    additive: AdditiveModel | None
+    boosting: BoostedTrees
+    rows: int
+    validated: Columns
+    scores: dict[LocalModel, Floats]
+
+    @property
+    def better_name(self) -> LocalModel:
+        """The model with the lower cross-validated loss. No held-out row has a say."""
+        targets = self.validated.values[self.boosting.table.target]
+        return min(self.scores, key=lambda name: measure_loss(self.scores[name], targets)[0])
+
+    @property
+    def better(self) -> AdditiveModel | BoostedTrees:
+        """That model."""
+        return self.additive if self.additive and self.better_name == "additive" else self.boosting
+
+
+@dataclass(frozen=True)
+class PooledAtSite:
+    """Trees of all sites' rows, which predict for the site with this number."""
+
+    table: Table
+    trees: BoostedTrees
+    site: int
+
+    def outputs(self, rows: Parsed) -> Floats:
+        """Return class probabilities or values, as any `Predictor` does."""
+        return self.trees.outputs({**rows, _SITE: np.full(len(next(iter(rows.values()))), self.site)})
+
+
+def fit_own_models(table: Table, rows: Columns, persons: Indices) -> OwnModels:
+    """Return both models of a site's training rows; raises TooFewRows.
+
+    Args:
+        persons: shape (n,): rows with the same number are validated together.
+    """
+    folds = _choose_folds(persons)
+    validated = [held for _, held in folds]
+    boosting, boosted = fit_boosting(table, rows, validated, _SEED)
+    scores: dict[LocalModel, Floats] = {"boosting": boosted}
+    additive, schema = None, table.model_copy(update={"model": "additive"})
+    if _fits_additive(schema):
+        additive = fit_without_noise(schema, rows)
+        parts = [fit_without_noise(schema, rows.take(fitted)).scores(rows.take(held).values) for fitted, held in folds]
+        scores["additive"] = np.concatenate(parts)
+    return OwnModels(additive, boosting, len(rows), rows.take(np.concatenate(validated)), scores)
+
+
+def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], knows_site: bool) -> list[PooledAtSite]:
+    """Return for each site the trees of all sites' rows and persons; raises TooFewRows.
+
+    Args:
+        knows_site: whether the site is an input, as it would be for whoever had pooled the rows.
+    """
+    rows, schema = join_columns([own for own, _ in sites]), table
+    site_of_row = np.repeat(np.arange(len(sites)), [len(own) for own, _ in sites])
+    persons = np.concatenate([own for _, own in sites])
+    persons = persons + site_of_row * (persons.max(initial=0) + 1)
+    if knows_site and len(sites) > 1:
+        column = Category.model_construct(kind="category", levels=tuple(map(str, range(len(sites)))))
+        schema = table.model_copy(update={"columns": {**table.columns, _SITE: column}})
+        rows = Columns({**rows.values, _SITE: site_of_row}, rows.weights)
+    trees, _ = fit_boosting(schema, rows, [held for _, held in _choose_folds(persons)], _SEED)
+    return [PooledAtSite(table, trees, site) for site in range(len(sites))]
+
+
+def _choose_folds(persons: Indices) -> list[tuple[Indices, Indices]]:
+    return split_folds(persons, _FOLDS)[: math.ceil(_ENOUGH_ROWS * _FOLDS / len(persons))]
+
+
+def _fits_additive(table: Table) -> bool:
+    try:
+        refuse_too_wide(table)
+    except SettingsError:
+        return False
+    return True

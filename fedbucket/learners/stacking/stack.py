@@ -1,0 +1,117 @@
+"""A weighted sum of the scores of the federated model, a site's additive model and its trees, and its file."""
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.settings import Table
+from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.additive.table_model import AdditiveTableModel, load_additive
+from fedbucket.learners.sums.softmax import class_probabilities
+from fedbucket.learners.trees.model import BoostedTrees
+from fedbucket.learners.trees.stored import dump_trees, read_trees
+from fedbucket.models.table_model import TableModel, check_tensors
+from fedbucket.tables.columns import Parsed
+from fedbucket.tables.encoding import Floats
+
+if TYPE_CHECKING:
+    from fedbucket.models.onnx_graph import Graph
+
+WEIGHTS, _INTERCEPT = "stack.weights", "stack.intercept"
+
+
+@dataclass(frozen=True)
+class Stack:
+    """A site's personalised model.
+
+    Attributes:
+        weights: shape (3,): those of the three models' logits or values, in this order.
+        intercept: shape (outputs,).
+    """
+
+    federated: AdditiveModel
+    additive: AdditiveModel
+    boosting: BoostedTrees
+    weights: Floats
+    intercept: Floats
+
+    @property
+    def table(self) -> Table:
+        """The agreed schema."""
+        return self.federated.table
+
+    def outputs(self, rows: Parsed) -> Floats:
+        """Return class probabilities, shape (n, classes), or the predicted values of a regression, shape (n, 1)."""
+        boosted = self.boosting.centre + self.boosting.scale * self.boosting.scores(rows)
+        parts = (self.federated.scores(rows), self.additive.scores(rows), boosted)
+        scores = self.intercept
+        for weight, part in zip(self.weights, parts, strict=True):
+            scores = scores + weight * part
+        return class_probabilities(scores) if self.table.classes else scores
+
+    def to_tensors(self) -> dict[str, Floats]:
+        """Return its tensors. Every name has a prefix, so that no earlier version takes a part for the whole."""
+        parts = {
+            "federated": self.federated.to_tensors(),
+            "additive": self.additive.to_tensors(),
+            "boosting": dump_trees(self.boosting),
+        }
+        tensors = {f"{part}.{name}": tensor for part, own in parts.items() for name, tensor in own.items()}
+        return tensors | {WEIGHTS: self.weights, _INTERCEPT: self.intercept}
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class StackedTableModel(TableModel):
+    """The `TableModel` of a stack."""
+
+    predictor: Stack
+    is_row_independent = True
+
+    @property
+    def ranges(self) -> dict[str, tuple[float, float]]:
+        shared, own = (self._as_model(part).ranges for part in (self.predictor.federated, self.predictor.additive))
+        has_values = own.keys() & self._list_seen_inputs()
+        widened = {
+            name: (min(shared[name][0], own[name][0]), max(shared[name][1], own[name][1])) for name in has_values
+        }
+        return shared | widened
+
+    @property
+    def averages(self) -> tuple[float, ...] | None:
+        return self._as_model(self.predictor.additive).averages
+
+    def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
+        from fedbucket.learners.additive.onnx_scores import additive_scores  # imports onnx
+        from fedbucket.learners.trees.onnx_scores import tree_scores
+
+        stack = self.predictor
+        parts = [additive_scores(graph, part, parsed) for part in (stack.federated, stack.additive)]
+        parts.append(tree_scores(graph, stack.boosting, parsed))
+        scores = graph.constant(np.append(0.0, stack.intercept) if len(self.classes) == 2 else stack.intercept)
+        for weight, part in zip(stack.weights.tolist(), parts, strict=True):
+            scores = graph.op("Add", scores, graph.op("Mul", part, weight))
+        return scores
+
+    def _list_seen_inputs(self) -> set[str]:
+        """Return the inputs of which the site has values. A term's last node counts the missing ones."""
+        own = self.predictor.additive
+        return {term.name for term in own.terms if own.mass[term.nodes][:-1].sum() >= 1}
+
+    def _as_model(self, part: AdditiveModel) -> AdditiveTableModel:
+        return AdditiveTableModel(part, self.privacy, is_fitted=True)
+
+
+def load_stack(file: TableModelFile, source: str) -> StackedTableModel:
+    """Return the stack in a file; raises InvalidTensorFile if it is damaged."""
+    federated, additive = (load_additive(_select(file, part), source).predictor for part in ("federated.", "additive."))
+    check_tensors(file, {WEIGHTS: (3,), _INTERCEPT: federated.intercept.shape}, source)
+    boosting = read_trees(_select(file, "boosting."), source)
+    stack = Stack(federated, additive, boosting, file.state[WEIGHTS], file.state[_INTERCEPT])
+    return StackedTableModel(stack, file.privacy, is_fitted=True)
+
+
+def _select(file: TableModelFile, prefix: str) -> TableModelFile:
+    own = {name.removeprefix(prefix): tensor for name, tensor in file.state.items() if name.startswith(prefix)}
+    return replace(file, state=own)

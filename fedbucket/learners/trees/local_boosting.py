@@ -1,0 +1,150 @@
+"""Gradient boosting on rows in one place, with the number of trees chosen by cross-validation.
+
+The federated learner needs few rounds, and pays for that with histograms that are too slow for many local fits. This
+one adds one tree at a time. Both give `BoostedTrees`.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.random import Generator, default_rng  # noqa: TID251 - the caller gives the seed
+from numpy.typing import NDArray
+
+from fedbucket.exchange.settings import Category, Table
+from fedbucket.learners.personalization import measure_loss
+from fedbucket.learners.sums.softmax import class_probabilities
+from fedbucket.learners.trees.binning import LARGEST, as_float32, bin_rows, choose_cuts
+from fedbucket.learners.trees.forest import LEAVES, UNUSED, Forest, Indices, count_words, pack_sides, round_increments
+from fedbucket.learners.trees.local_growth import L2_PENALTY, BinnedRows, Division, Sample, grow_trees
+from fedbucket.learners.trees.model import BoostedTrees, count_bins
+from fedbucket.learners.trees.schedule import SPLITS
+from fedbucket.tables.columns import Columns
+from fedbucket.tables.encoding import Floats
+
+_RATE, _MOST_TREES = 0.1, 300
+_PATIENCE, _PROGRESS = 10, 0.002  # so many trees must lower the validation loss by this share
+_ROW_SHARE, _MOST_ROWS = 0.8, 20_000  # that choose the splits of one tree; all rows give its leaves' values
+_ROWS_PER_CUT, _FEWEST_CUTS, _MOST_CUTS = 16, 32, 254
+_LEAST_ROWS, _LEAST_CURVATURE = 5.0, 1.0  # of a leaf, for a numeric target and for classes
+_SKETCH = 4  # random projections that stand for the residuals of more classes (Iosipoi and Vakhrushev, 2022)
+
+
+def fit_boosting(table: Table, rows: Columns, validated: Sequence[Indices], seed: int) -> tuple[BoostedTrees, Floats]:
+    """Return the trees of all rows, and the scores of each fold's rows from trees that were fitted without them.
+
+    Args:
+        validated: the rows of each fold. The scores have their order, and a numeric target's unit.
+    """
+    cuts, fits, random = _place_cuts(table, rows), 1 + len(validated), default_rng(seed)
+    binned, (observed, centre, scale) = _bin_inputs(table, cuts, rows), _encode_targets(table, rows)
+    held = np.repeat(np.arange(1, fits), [len(fold) for fold in validated]), np.concatenate(validated)
+    is_fitted = np.ones((fits, len(rows)), bool)
+    is_fitted[held] = False
+    intercepts = np.array([_choose_intercept(table, observed[own]) for own in is_fitted])
+    scores = np.repeat(intercepts[:, None, :], len(rows), axis=1)
+    targets = rows.values[table.target][held[1]] if table.classes else observed[held[1], 0]
+    trees, best_scores, losses = [], scores[held], [measure_loss(scores[held], targets)[0]]
+    while len(trees) < _MOST_TREES and not _has_stalled(losses):
+        residuals, curvatures = _differentiate(table, scores, observed)
+        sample = _draw_sample(table, is_fitted, residuals, curvatures, random)
+        leaves, divisions = grow_trees(binned, sample, fits, random)
+        leaves += LEAVES * np.arange(fits)[:, None]
+        steps = _sum_leaves(leaves, is_fitted, residuals) / (_sum_leaves(leaves, is_fitted, curvatures) + L2_PENALTY)
+        values = round_increments(_RATE * steps)
+        scores += values.take(leaves, axis=0)
+        trees.append((divisions, values[:LEAVES]))
+        losses.append(measure_loss(scores[held], targets)[0])
+        if losses[-1] < min(losses[:-1]):
+            best_scores = scores[held]
+    forest = _build_forest(count_bins(table, cuts), trees[: int(np.argmin(losses))], intercepts[0])
+    return BoostedTrees(table, forest, cuts, centre, scale), centre + scale * best_scores
+
+
+def _has_stalled(losses: Sequence[float]) -> bool:
+    return len(losses) > _PATIENCE and min(losses) >= (1 - _PROGRESS) * min(losses[:-_PATIENCE])
+
+
+def _place_cuts(table: Table, rows: Columns) -> Floats:
+    numbers = {name: column for name, column in table.features.items() if not isinstance(column, Category)}
+    most = int(np.clip(len(rows) // _ROWS_PER_CUT, _FEWEST_CUTS, _MOST_CUTS))
+    cuts = np.full((len(numbers), most), LARGEST)
+    for own, (name, column) in zip(cuts, numbers.items(), strict=True):
+        values = as_float32(column, rows.values[name])
+        distinct, counts = np.unique(values[~np.isnan(values)], return_counts=True)
+        chosen = choose_cuts((distinct[:-1] + distinct[1:]) / 2, counts.astype(np.float64), most)
+        own[: len(chosen)] = chosen
+    return cuts
+
+
+def _bin_inputs(table: Table, cuts: Floats, rows: Columns) -> BinnedRows:
+    """Return the rows' bins, without those that only pad a number's cuts."""
+    is_category = np.array([isinstance(column, Category) for column in table.features.values()])
+    widths = np.array(count_bins(table, cuts))
+    widths[~is_category] = (cuts < LARGEST).sum(axis=1) + 2
+    return BinnedRows(np.minimum(bin_rows(table, cuts, rows.values), widths[:, None] - 1), widths, is_category)
+
+
+def _encode_targets(table: Table, rows: Columns) -> tuple[Floats, float, float]:
+    """Return what the outputs should be, shape (n, outputs), and the centre and scale of a numeric target."""
+    targets, classes = rows.values[table.target], len(table.classes)
+    if classes:
+        indicators = np.eye(classes)[targets]
+        return indicators[:, 1:] if classes == 2 else indicators, 0.0, 1.0
+    centre, scale = float(targets.mean()), float(targets.std()) or 1.0
+    return (targets[:, None] - centre) / scale, centre, scale
+
+
+def _choose_intercept(table: Table, observed: Floats) -> Floats:
+    if not table.classes:
+        return round_increments(observed.mean(axis=0))
+    counts = observed.sum(axis=0) + 0.5
+    others = len(observed) + 1 - counts if len(table.classes) == 2 else counts.mean()
+    return round_increments(np.log(counts / others))
+
+
+def _differentiate(table: Table, scores: Floats, observed: Floats) -> tuple[Floats, Floats]:
+    """Return the residuals and curvatures, shape (fits, n, outputs)."""
+    if not table.classes:
+        return observed - scores, np.ones_like(scores)
+    outputs = scores.shape[2]
+    risks = class_probabilities(scores.reshape(-1, outputs))[:, -outputs:].reshape(scores.shape)
+    return observed - risks, risks * (1 - risks)
+
+
+def _draw_sample(
+    table: Table, is_fitted: NDArray[np.bool_], residuals: Floats, curvatures: Floats, random: Generator
+) -> Sample:
+    _, count, outputs = residuals.shape
+    fits, rows = np.nonzero(is_fitted & (random.random(count) < min(_ROW_SHARE, _MOST_ROWS / count)))
+    drawn = residuals[fits, rows]
+    if outputs > _SKETCH:
+        drawn = drawn @ random.normal(size=(outputs, _SKETCH))
+    elif outputs > 1:
+        drawn = drawn[:, random.permutation(outputs)]  # the first one orders a category's levels
+    channels = np.ascontiguousarray(np.vstack([curvatures[fits, rows].sum(axis=1), drawn.T]))
+    return Sample(fits, rows, channels, _LEAST_CURVATURE if table.classes else _LEAST_ROWS)
+
+
+def _sum_leaves(leaves: Indices, is_fitted: NDArray[np.bool_], values: Floats) -> Floats:
+    """Return the sums over the fitted rows of each leaf of each fit, shape (fits × LEAVES, outputs)."""
+    by_output = ((each * is_fitted).ravel() for each in np.moveaxis(values, 2, 0))
+    return np.column_stack([np.bincount(leaves.ravel(), each, len(leaves) * LEAVES) for each in by_output])
+
+
+def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[Division], Floats]], intercept: Floats) -> Forest:
+    """Return the trees, each with its leaves' values, as a forest. A leaf gets its value at its last split."""
+    shape, words = (max(len(trees), 1), SPLITS), count_words(bins)
+    columns, leaves = np.full(shape, UNUSED, np.intp), np.zeros(shape, np.intp)
+    sides, increments = np.zeros((*shape, words), np.uint64), np.zeros((*shape, 2, len(intercept)))
+    for tree, (divisions, values) in enumerate(trees):
+        last_splits = {}
+        for split, (leaf, column, goes_right) in enumerate(divisions):
+            padded = np.full(bins[column], goes_right[-2])
+            padded[: len(goes_right) - 1], padded[-1] = goes_right[:-1], goes_right[-1]
+            columns[tree, split], leaves[tree, split], sides[tree, split] = column, leaf, pack_sides(padded, words)
+            last_splits |= {leaf: (split, 0), split + 1: (split, 1)}
+        for leaf, (split, side) in last_splits.items():
+            increments[tree, split, side] = values[leaf]
+        if not divisions:
+            intercept = intercept + values[0]
+    return Forest(bins, columns, leaves, np.zeros(shape, np.intp), sides, increments, intercept)

@@ -1,0 +1,52 @@
+"""Locally fitted trees as tensors, whose shapes depend on no study's schedule."""
+
+import numpy as np
+
+from fedbucket.exchange.errors import InvalidTensorFile
+from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.settings import Category
+from fedbucket.learners.trees.forest import UNUSED, Forest, count_words
+from fedbucket.learners.trees.model import BoostedTrees, count_bins
+from fedbucket.learners.trees.schedule import SPLITS
+from fedbucket.models.table_model import check_tensors
+from fedbucket.tables.encoding import Floats
+
+_OF_FOREST = ("columns", "leaves", "sides", "increments", "intercept")
+
+
+def dump_trees(model: BoostedTrees) -> dict[str, Floats]:
+    """Return the tensors that `read_trees` reads."""
+    tensors = {name: getattr(model.forest, name).astype(np.float64) for name in _OF_FOREST}
+    return tensors | {"cuts": model.cuts, "target": np.array([model.centre, model.scale])}
+
+
+def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
+    """Return the trees in a file's tensors; raises InvalidTensorFile if they are damaged."""
+    table, state = file.table, file.state
+    if any(name not in state or state[name].ndim != 2 for name in ("columns", "cuts")):
+        raise InvalidTensorFile(f"{source} is damaged: expected trees, with the matrices 'columns' and 'cuts'")
+    bins, splits = count_bins(table, state["cuts"]), (max(len(state["columns"]), 1), SPLITS)
+    outputs = len(table.classes) if len(table.classes) > 2 else 1
+    numbers = sum(not isinstance(column, Category) for column in table.features.values())
+    shapes: dict[str, tuple[int, ...]] = {
+        "columns": splits,
+        "leaves": splits,
+        "sides": (*splits, count_words(bins)),
+        "increments": (*splits, 2, outputs),
+        "intercept": (outputs,),
+        "cuts": (numbers, state["cuts"].shape[1]),
+        "target": (2,),
+    }
+    check_tensors(file, shapes, source)
+    limits = {"columns": (UNUSED, len(bins) - 1), "leaves": (0, np.arange(SPLITS)), "sides": (0, 2**53)}
+    for name, (low, high) in limits.items():
+        if (state[name] < low).any() or (state[name] > high).any():
+            raise InvalidTensorFile(f"{source} is damaged: the trees' {name!r} are out of range")
+    columns, leaves, steps = (
+        state["columns"].astype(np.intp),
+        state["leaves"].astype(np.intp),
+        np.zeros(splits, np.intp),
+    )
+    sides = state["sides"].astype(np.uint64)
+    forest = Forest(bins, columns, leaves, steps, sides, state["increments"], state["intercept"])
+    return BoostedTrees(table, forest, state["cuts"], *state["target"].tolist())

@@ -1,0 +1,52 @@
+"""Boosted trees as baselines of a table model, and the better of each site's own models."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from fedbucket.exchange.documents import Document
+from fedbucket.exchange.errors import TooFewRows
+from fedbucket.learners.site import Site
+from fedbucket.models.table_model import Predictor
+from fedbucket.results.comparison import LocalModel
+from fedbucket.results.scores import Scores
+
+
+class OwnScores(Document):
+    """The scores of a site's boosted trees and of its better local model, by evaluation set."""
+
+    boosting: dict[str, Scores]
+    better: dict[str, Scores]
+    better_name: LocalModel
+
+
+def score_own_models(site: Site[Any], test: str | None) -> OwnScores | None:
+    """Return the scores on the site's held-out rows and the test set; None without a table of enough rows."""
+    own = site.find_own_models()
+    if own is None:
+        return None
+    boosting = _score(site, own.boosting, test)
+    better = boosting if own.better is own.boosting else _score(site, own.better, test)
+    return OwnScores(boosting=boosting, better=better, better_name=own.better_name)
+
+
+def score_pooled_boosting(sites: Sequence[Site[Any]], test: str | None) -> dict[str, Scores]:
+    """Return the scores of trees of all sites' rows. The site is an input, except for the test set, which has none."""
+    from fedbucket.learners.stacking.own_models import fit_pooled_boosting
+
+    table = sites[0].schema
+    if table is None or not all(site.has_own_models for site in sites):
+        return {}
+    training = [site.read_training_rows() for site in sites]
+    try:
+        models = fit_pooled_boosting(table, training, knows_site=True)
+    except TooFewRows:
+        return {}
+    by_set = {site.id: site.score_predictor(model) for site, model in zip(sites, models, strict=True)}
+    if test is not None:
+        by_set[""] = sites[0].score_predictor(fit_pooled_boosting(table, training, knows_site=False)[0], test)
+    return {name: scores for name, scores in by_set.items() if scores is not None}
+
+
+def _score(site: Site[Any], model: Predictor, test: str | None) -> dict[str, Scores]:
+    by_set = {site.id: site.score_predictor(model), "": site.score_predictor(model, test) if test else None}
+    return {name: scores for name, scores in by_set.items() if scores is not None}

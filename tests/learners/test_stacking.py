@@ -1,0 +1,137 @@
+"""A site's own boosted trees, the choice of its better model, and the stack with the federated one."""
+
+from functools import cache
+
+import numpy as np
+import pytest
+from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
+
+from fedbucket.exchange.errors import InvalidTensorFile
+from fedbucket.exchange.model_file import read_model_file
+from fedbucket.exchange.settings import Table, validate
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.additive.baseline import fit_without_noise
+from fedbucket.learners.additive.kind import AdditiveKind
+from fedbucket.learners.additive.personalization import personalize_additive
+from fedbucket.learners.evaluation.table_metrics import measure
+from fedbucket.learners.personalization import Personalized, dump_personalized
+from fedbucket.learners.stacking.own_models import fit_own_models, fit_pooled_boosting
+from fedbucket.tables.columns import Columns
+from fedbucket.tables.training_rows import read_training_rows
+
+pytestmark = pytest.mark.lengthy
+LEVELS = ["", "ny", "abcdef"]
+
+
+def make_table(levels="", **more):
+    target = {"kind": "category", "levels": list(levels)} if levels else {"kind": "numeric"}
+    columns = {"y": target, "x": {"kind": "numeric"}, "ward": {"kind": "category", "levels": list("abcd")}}
+    content = {"task": "classification" if levels else "regression", "target": "y", "model": "additive"}
+    return validate(Table, content | {"columns": columns} | more, "[table]")
+
+
+def draw(table, seed, count=500, shift=0.0, ward_effect=0.0, is_crossed=False):
+    """A tenth of x is missing, which acts like 1. With `is_crossed`, its effect is reversed in the wards a and c."""
+    random = np.random.default_rng(seed)
+    x, ward = np.where(random.random(count) < 0.1, np.nan, random.normal(size=count)), random.integers(4, size=count)
+    sign = 2 * (ward % 2) - 1
+    y = 3 * np.nan_to_num(x, nan=1) * (sign if is_crossed else 1) + shift + ward_effect * sign
+    y += random.logistic(size=count)
+    edges = np.linspace(-5, 5, len(table.classes) + 1)[1:-1]
+    return Columns({"x": x, "ward": ward, "y": np.digitize(y, edges) if len(edges) else 1e6 + 50 * y}, np.ones(count))
+
+
+def loss(outputs, rows):
+    return measure(outputs, rows.values["y"])["log_loss" if outputs.shape[1] > 1 else "mae"]
+
+
+@cache
+def fit(levels, **differences):
+    """Return a site's own models, their stack with a model of usual rows, and test rows of that site."""
+    table = make_table(levels)
+    rows = draw(table, 1, **differences)
+    own = fit_own_models(table, rows, np.arange(len(rows)))
+    _, stack = personalize_additive(fit_without_noise(table, draw(table, 0, 2000)), own)
+    return own, stack, draw(table, 2, 2000, **differences)
+
+
+def load(table, tensors):
+    data = dump_personalized(Personalized(tensors, "", 1), layout.dump({"w": np.zeros(1)}, {}), "a", table)
+    return AdditiveKind.load(read_model_file(data, "own"), "own")
+
+
+@pytest.mark.parametrize("levels", LEVELS)
+def test_the_trees_are_as_good_as_those_of_scikit_learn(levels):
+    own, _, test = fit(levels, is_crossed=True)
+    rows = draw(make_table(levels), 1, is_crossed=True)
+    known, new = (np.column_stack([each.values["x"], each.values["ward"]]) for each in (rows, test))
+    peer = (HistGradientBoostingClassifier if levels else HistGradientBoostingRegressor)(categorical_features=[1])
+    peer.fit(known, rows.values["y"])
+    expected = peer.predict_proba(new) if levels else peer.predict(new)[:, None]
+    assert loss(own.boosting.outputs(test.values), test) < 1.05 * loss(expected, test)
+
+
+@pytest.mark.parametrize("levels", LEVELS)
+def test_cross_validation_chooses_trees_only_where_inputs_interact(levels):
+    assert (fit(levels, is_crossed=True)[0].better_name, fit(levels)[0].better_name) == ("boosting", "additive")
+
+
+@pytest.mark.parametrize("levels", LEVELS)
+@pytest.mark.parametrize("differences", [{}, {"shift": 2.0}, {"ward_effect": 2.0}, {"is_crossed": True}], ids=str)
+def test_the_stack_is_as_good_as_its_best_part(levels, differences):
+    own, stack, test = fit(levels, **differences)
+    stacked, *parts = (loss(m.outputs(test.values), test) for m in (stack, stack.federated, own.additive, own.boosting))
+    assert stacked < 1.03 * min(parts)
+    assert (stacked < 0.9 * parts[0]) == bool(differences)
+
+
+def test_trees_get_no_credit_for_recognising_persons():
+    table, persons = make_table(), np.repeat(np.arange(60), 10)
+    rows, federated = draw(table, 1, 60).take(persons), fit("")[1].federated
+    together, apart = (
+        personalize_additive(federated, fit_own_models(table, rows, each))[1] for each in (persons, np.arange(600))
+    )
+    assert together.weights[2] < 0.3 < 0.8 < apart.weights[2]
+
+
+def test_a_sites_own_person_column_serves_if_the_study_has_none(tmp_path):
+    lines = [f"{f'p{row % 50}' if row < 200 else ''},{row % 50 if row < 200 else row},a,{row}" for row in range(260)]
+    (tmp_path / "rows.csv").write_text("\n".join(["id,x,ward,y", *lines]))
+    rows, persons = read_training_rows(tmp_path / "rows.csv", make_table(version=2), own_person="id")
+    assert np.array_equal(np.equal.outer(persons, persons), np.equal.outer(rows.values["x"], rows.values["x"]))
+
+
+def test_pooled_trees_know_the_site():
+    table = make_table()
+    sites = [(draw(table, seed, 300, shift=4 * seed), np.arange(300)) for seed in (0, 1)]
+    low, high = (each.outputs(sites[0][0].values).mean() for each in fit_pooled_boosting(table, sites, True))
+    assert high - low == pytest.approx(200, rel=0.2)
+
+
+@pytest.mark.parametrize("levels", LEVELS)
+def test_a_site_with_one_outcome_and_an_empty_column_gets_a_usable_model(levels):
+    _, usual, test = fit(levels)
+    values = {"x": np.full(12, np.nan), "ward": np.zeros(12, int), "y": np.zeros(12, int if levels else float)}
+    own = fit_own_models(usual.table, Columns(values, np.ones(12)), np.arange(12))
+    model = load(usual.table, personalize_additive(usual.federated, own)[0].tensors)
+    assert np.isfinite(model.predictor.outputs(test.values)).all()
+    assert model.ranges == load(usual.table, usual.federated.to_tensors()).ranges
+
+
+@pytest.mark.parametrize("levels", LEVELS)
+def test_the_file_predicts_as_the_stack_and_that_of_an_earlier_version_still_opens(levels):
+    _, stack, test = fit(levels, is_crossed=True)
+    for model in (stack, stack.federated):
+        loaded = load(stack.table, model.to_tensors())
+        assert np.array_equal(loaded.predictor.outputs(test.values), model.outputs(test.values))
+
+
+def test_a_damaged_file_is_refused():
+    stack = fit("ny")[1]
+    tensors = stack.to_tensors()
+    for name, tensor in tensors.items():
+        for damaged in ({}, {name: tensor * np.nan}, {name: tensor[None]}):
+            with pytest.raises(InvalidTensorFile):
+                load(stack.table, {other: own for other, own in tensors.items() if other != name} | damaged)
+    with pytest.raises(InvalidTensorFile, match="out of range"):
+        load(stack.table, tensors | {"boosting.columns": tensors["boosting.columns"] + 2})
