@@ -19,13 +19,14 @@ from typing import Any
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.next_model import read_summary
 from fedbucket.aggregator.rounds import Parent
+from fedbucket.client.consent import bind_settings
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import DifferentContent, FedbucketError, LedgerError, RunStopped
 from fedbucket.exchange.public import newest_model, participants
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import ClientSettings
-from fedbucket.exchange.stores import Store, exists, put
+from fedbucket.exchange.stores import ANY_SIZE, Store, exists, put
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.local.delivery import MAX_ATTEMPTS, Delivery, Queue
 from fedbucket.local.disk_limit import DiskLimit
@@ -234,7 +235,30 @@ class LocalFederation:
         asked = participants(self._store, self._settings, newest)
         for client in self._settings.roster:
             if self._is_awaited(client, newest, client in asked):
+                self._repeat_masked_upload(client, newest)
                 self._client_jobs[self._pool.submit("answer", client, None)] = client
+
+    def _repeat_masked_upload(self, client: str, round_: int) -> None:
+        """Upload what a client with a real ledger has released to the same study in another run's folder.
+
+        A client never uploads to a round that it has helped to unmask, so this run would wait for it in vain.
+        """
+        if all(named.id != client for named in self._run.named_state):
+            return
+        name, state = self._settings.name, self._run.state(client)
+        release, upload = str(keys.Release(name, round_)), str(keys.Answer(name, client, round_))
+        is_answered = any(exists(self._store, key) for key in (upload, str(keys.Receipt(name, round_, client))))
+        if is_answered or not exists(state, str(keys.Unmasked(name, round_))):
+            return
+        if exists(self._store, str(keys.UnmaskRequest(name, client, round_))):  # it was absent in this very run
+            return
+        bind_settings(state, client, self._settings)
+        if not exists(state, release):
+            raise RunStopped(
+                f"{client} has finished round {round_} of {name} in another run, and keeps no update to repeat: use "
+                "that run's folder, or give the federation a new name"
+            )
+        put(self._store, upload, state.read(release, limit=ANY_SIZE))
 
     def _is_awaited(self, client: str, round_: int, takes_part: bool) -> bool:
         """Return whether a round waits for this client: for its update, or for its shares of the masks."""
