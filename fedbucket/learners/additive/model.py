@@ -14,7 +14,7 @@ from fedbucket.learners.sums.softmax import class_probabilities as class_probabi
 from fedbucket.tables.columns import Parsed
 from fedbucket.tables.encoding import Floats
 
-SITE_TENSOR = "model.site."  # and a client's id. Shape (1 + outputs,): its rows in the fit, and its effect
+SITE_TENSOR = "model.site."  # and a client's id. Shape (2 + outputs,): its rows, a standard error, and its effect
 PAIR_TENSORS = ("model.pair_columns", "model.pair_basis", "model.pair_weights")
 _LARGEST_FEATURE = 100.0  # keeps a pair's table finite, whatever the parent sends
 
@@ -73,7 +73,7 @@ class AdditiveModel:
         knots, effects, intercept, mass, ranges = tensors
         pairs = {name: state[name] for name in PAIR_TENSORS if name in state}
         sites = {name.removeprefix(SITE_TENSOR): own for name, own in state.items() if name.startswith(SITE_TENSOR)}
-        known = {site: own[1:] for site, own in sorted(sites.items()) if own[0] > 0}
+        known = {site: own[2:] for site, own in sorted(sites.items()) if own[0] > 0}
         return cls(table, knots, effects, intercept, mass, ranges, int(state["model.fitted_rounds"][0]), pairs, known)
 
     def to_tensors(self) -> dict[str, Floats]:

@@ -98,10 +98,11 @@ class SiteEffects:
         effects[is_known] = levels[is_known] - average
         if effects.shape[1] > 1:  # a shift of all logits means nothing
             effects -= effects.mean(axis=1, keepdims=True)
+        errors = self._estimate_errors(state, rows)
         if self._study.noise_sd and is_known.any():  # without noise, the fit has estimated their penalty
-            effects[is_known] = _shrink(effects[is_known], self._estimate_errors(state, rows[is_known]))
+            effects[is_known] = _shrink(effects[is_known], errors[is_known])
         scale = state["fit.target"][1]
-        tensors = zip(self._study.sites, np.column_stack([rows, scale * effects]), strict=True)
+        tensors = zip(self._study.sites, np.column_stack([rows, scale * errors, scale * effects]), strict=True)
         return scale * average, {SITE_TENSOR + site: tensor for site, tensor in tensors}
 
     def _estimate_errors(self, state: State, rows: Floats) -> Floats:

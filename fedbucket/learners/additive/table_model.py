@@ -8,6 +8,7 @@ from fedbucket.exchange.errors import InvalidTensorFile
 from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Category, Table
+from fedbucket.exchange.sums import State
 from fedbucket.learners.additive.effects import list_effects, list_pair_effects
 from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
 from fedbucket.learners.additive.model import PAIR_TENSORS, SITE_TENSOR, AdditiveModel
@@ -25,10 +26,8 @@ if TYPE_CHECKING:
 
 _VALUES_OF_A_NUMBER, _FEW_COMBINATIONS = 100, 10_000  # as many values as an age in years has
 _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combinations (table.holdout)"
-_OF_AVERAGE_SITE = (
-    "not-adjusted-for-site",
-    "mean-intercept",
-)  # the codes of notices on predictions, and not on the study
+_OF_AVERAGE_SITE = ("average-site", "mean-intercept")  # the codes of notices on predictions, and not on the study
+_CLEAR_SITE_EFFECT = 4.0  # standard errors
 _LARGE_SITE_EFFECT = 0.4  # in log-odds, or in standard deviations of the target
 _GROUPS_HELD_OUT = Notice(
     "narrow-intervals",
@@ -129,7 +128,7 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
     elif evaluation is not None and not evaluation.withheld and _holds_out_groups(table):
         notices += (_GROUPS_HELD_OUT,)
     if model.site_effects:
-        notices += (_describe_average_site(model),)
+        notices += (_describe_average_site(model, state),)
     is_fitted = model.fitted_rounds > 0
     return AdditiveTableModel(
         model, file.privacy, is_fitted, evaluation=evaluation, notices=notices if is_fitted else ()
@@ -144,11 +143,12 @@ def _describe_target(model: AdditiveModel) -> tuple[float, float]:
     return mean, math.sqrt(rows @ (values - mean) ** 2 / rows.sum())
 
 
-def _describe_average_site(model: AdditiveModel) -> Notice:
-    """Return that no site is chosen: a warning if that makes a large difference, and otherwise a note."""
+def _describe_average_site(model: AdditiveModel, state: State) -> Notice:
+    """Return that no site is chosen: a warning if that clearly makes a large difference, and otherwise a note."""
     unit = 1.0 if model.table.classes else _describe_target(model)[1]
     sentence, remedy = "The predictions are for the average site.", "Choose yours with --client or at_site."
-    if max(abs(effect).max() for effect in model.site_effects.values()) < _LARGE_SITE_EFFECT * unit:
+    sizes = ((abs(effect).max(), state[SITE_TENSOR + site][1]) for site, effect in model.site_effects.items())
+    if all(size < max(_LARGE_SITE_EFFECT * unit, _CLEAR_SITE_EFFECT * error) for size, error in sizes):
         return Notice("average-site", sentence, remedy=remedy)
     return Notice("mean-intercept", sentence, "Some sites differ widely from it.", remedy)
 
@@ -177,7 +177,7 @@ def _list_shapes(table: Table) -> dict[str, tuple[int, ...]]:
 def _list_optional_shapes(file: TableModelFile) -> dict[str, tuple[int, ...]]:
     """Return the shapes for the site effects and interactions of a file that has any."""
     inputs, outputs = terms_of(file.table)[:-1], count_outputs(file.table)
-    shapes: dict[str, tuple[int, ...]] = {name: (1 + outputs,) for name in file.state if name.startswith(SITE_TENSOR)}
+    shapes: dict[str, tuple[int, ...]] = {name: (2 + outputs,) for name in file.state if name.startswith(SITE_TENSOR)}
     if file.state.keys() & PAIR_TENSORS:
         pairs = count_pairs(len(inputs))
         shapes.update(

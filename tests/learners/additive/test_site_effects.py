@@ -63,6 +63,7 @@ def test_the_effects_of_equal_sites_are_shrunk_and_an_unusual_site_keeps_its_own
     model, state = fit_sites(sites, noise_sd=3.0)
     assert np.std(list(model.predictor.site_effects.values())) < 0.4 * np.std(state["fit.average"][-12:])
     assert [notice.severity for notice in model.notices] == ["note"]
+    assert model.at_site("s0").notices == ()
     model, _ = fit_sites(sites | {"s0": draw(200, 0, level=2.0)})
     assert model.predictor.site_effects["s0"] > 1.2
 
