@@ -44,7 +44,7 @@ class _Consortium:
         self.root, self.parent = root, f"--parent {(root / 'bucket').as_uri()}"
         for party in ("parent", *_MEMBERS):
             _write_table(root / party / "rows.csv", party)
-        self.run("parent", "new study --from rows.csv")
+        self.run("parent", "new study --no-pairs --from rows.csv")
         self.run("parent", f"invite study/federation.toml --name net --yes {self.parent}")
         for member in _MEMBERS:
             self.run(member, f"join ../parent/net.invitation.json --id {member} --data rows.csv --budget 10")

@@ -7,13 +7,21 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.tables import first_hour, holdout, quality
+from benchmarks.tables import first_hour, holdout, joining, quality
 
 
 @pytest.mark.lengthy
 def test_the_default_private_model_of_a_real_table_is_close_to_pooled_logistic_regression(tmp_path: Path) -> None:
     found = quality.compare(quality.write_shipped_tables(tmp_path)[0], (4.0,), repeats=2)
     assert found["federated"]["4"]["auc"] > found["pooled_linear"] - 0.04 > 0.93
+
+
+@pytest.mark.lengthy
+def test_the_comparison_with_boosting_scores_every_model_at_every_site(tmp_path: Path) -> None:
+    found = joining.compare(quality.write_shipped_tables(tmp_path)[1], 4.0, repeats=1)
+    for model in ("local_boosting", "federated", "personalized", "pooled_boosting"):
+        assert len(found[model]["by_site"]) == 4
+        assert 0.1 < found[model]["r2"] < 0.6
 
 
 @pytest.mark.lengthy

@@ -1,0 +1,141 @@
+"""Does joining pay? `python -m benchmarks.tables.joining [FOLDER …] --json OUT`.
+
+A folder holds one `site-NAME.csv` per client and a `test.csv`, with the target last. A site that has a `test-NAME.csv`
+is scored on that. Without folders, the tables that scikit-learn ships are used. Figures are means over sites and runs.
+
+The federated models have the settings of `fedbucket new --from`. Their rounds run in memory, with Gaussian noise of the
+size that the parent would see. They and the stack train on four fifths of the rows, and the peers on all.
+"""
+
+import json
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import click
+import numpy as np
+from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
+
+from benchmarks.printing import publish
+from benchmarks.tables.quality import write_shipped_tables
+from fedbucket.client.holdout_key import public_holdout_key
+from fedbucket.exchange.settings import Category, FederationSettings, Table, read_federation, validate
+from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.additive.personalization import personalize_additive
+from fedbucket.learners.evaluation.table_metrics import measure
+from fedbucket.learners.stacking.own_models import fit_own_models
+from fedbucket.learners.sums.learner import Total
+from fedbucket.learners.sums.plans import learner_of
+from fedbucket.scaffold.trial import federation_from
+from fedbucket.tables.columns import Columns, Split, join_columns, read_split
+from fedbucket.tables.encoding import Floats
+
+
+def simulate(settings: FederationSettings, splits: dict[str, Split], seed: int) -> list[AdditiveModel]:
+    """Return the study's model for each site."""
+    learner, generator = learner_of(settings), np.random.default_rng(seed)
+    state = learner.initial_state()
+    for round_, planned in enumerate(learner.plan):
+        noise_sd = learner.study.noise_at(planned.share)
+        values = generator.normal(0, noise_sd, planned.size)
+        for site, split in splits.items():
+            values += learner.for_site(site).row_sum(round_, state, split)
+        state = learner.advance(round_, state, Total(values, noise_sd))
+    return [AdditiveModel.from_state(learner.study.table, state).at_site(site) for site in splits]
+
+
+def keep_only_curves(settings: FederationSettings) -> FederationSettings:
+    """Return the settings without interactions, site effects and secure aggregation."""
+    content = json.loads(settings.to_bytes())
+    content["table"] |= {"pairs": False, "site_effects": False}
+    content |= {"secure_aggregation": None, "client": [entry | {"key": None} for entry in content["client"]]}
+    return validate(FederationSettings, content, settings.name)
+
+
+def read_sites(folder: Path, epsilon: float) -> tuple[FederationSettings, dict[str, Split], list[Columns]]:
+    """Return the default study of a folder, and each site's own and test rows."""
+    files, target = sorted(folder.glob("site-*.csv")), (folder / "test.csv").read_text().split("\n")[0].split(",")[-1]
+    with TemporaryDirectory() as scratch:
+        table = federation_from(Path(scratch, "study"), files, target, person="", epsilon=epsilon)[1].table
+        settings = read_federation(Path(scratch, "study/federation.toml"))
+    named = zip(settings.roster, files, strict=True)
+    splits = {site: read_split(file, table, holdout_key=public_holdout_key(site)) for site, file in named}
+    own_tests = [file.with_name(file.name.replace("site-", "test-", 1)) for file in files]
+    tests = [file if file.exists() else folder / "test.csv" for file in own_tests]
+    parsed = {file: join_columns(list(read_split(file, table))) for file in set(tests)}
+    return settings, splits, [parsed[file] for file in tests]
+
+
+def compare(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
+    """Return what each model reaches on the sites' test rows."""
+    settings, splits, tests = read_sites(folder, epsilon)
+    table, sites = learner_of(settings).study.table, [join_columns(list(split)) for split in splits.values()]
+    own = [fit_own_models(table, split.training, np.arange(len(split.training))) for split in splits.values()]
+    models: dict[str, list[list[Any]]] = {
+        "better_local": [[each.better for each in own]],
+        "curves_only": [simulate(keep_only_curves(settings), splits, seed) for seed in range(repeats)],
+        "federated": [simulate(settings, splits, seed) for seed in range(repeats)],
+    }
+    models["personalized"] = [
+        [stack for _, stack in map(personalize_additive, run, own)] for run in models["federated"]
+    ]
+    outputs = {
+        name: [[model.outputs(test.values) for model, test in zip(run, tests, strict=True)] for run in runs]
+        for name, runs in models.items()
+    }
+    outputs["local_boosting"] = [[_boost(table, [site], [test])[0] for site, test in zip(sites, tests, strict=True)]]
+    outputs["pooled_boosting"] = [_boost(table, sites, tests)]
+    figures = {name: _summarize(table, runs, tests) for name, runs in outputs.items()}
+    return {"rows": sum(map(len, sites)), "sites": len(sites), "rounds": settings.total_rounds, **figures}
+
+
+def _boost(table: Table, sites: list[Columns], tests: list[Columns]) -> list[Floats]:
+    """Return the outputs for each site's test rows of scikit-learn's default boosting, with the site as an input."""
+
+    def encode(rows: Columns, site: int) -> Floats:
+        return np.column_stack([*(rows.values[name] for name in table.features), np.full(len(rows), site)])
+
+    is_category = [*(isinstance(column, Category) for column in table.features.values()), True]
+    inputs = np.vstack([encode(rows, site) for site, rows in enumerate(sites)])
+    boosting = HistGradientBoostingClassifier if table.classes else HistGradientBoostingRegressor
+    model = boosting(categorical_features=is_category, random_state=0)
+    model.fit(inputs, join_columns(sites).values[table.target])
+    tested = [encode(rows, site) for site, rows in enumerate(tests)]
+    if not table.classes:
+        return [model.predict(rows)[:, None] for rows in tested]
+    known = np.eye(len(table.classes))[model.classes_]  # a site may lack a class
+    return [model.predict_proba(rows)[:, : len(known)] @ known for rows in tested]
+
+
+def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> dict[str, Any]:
+    """Return the mean quality and loss, and by site the quality and the predicted over the observed mean."""
+    quality, loss = ("auc", "log_loss") if table.classes else ("r2", "mae")
+    figures = np.empty((len(runs), len(tests), 3))
+    for run, site in np.ndindex(len(runs), len(tests)):
+        outputs, targets = runs[run][site], tests[site].values[table.target]
+        metrics, observed = measure(outputs, targets), targets == len(table.classes) - 1 if table.classes else targets
+        figures[run, site] = metrics[quality], metrics[loss], outputs[:, -1].mean() / observed.mean()
+    qualities, losses, ratios = figures.mean(axis=0).T
+    return {
+        quality: round(float(qualities.mean()), 4),
+        loss: round(float(losses.mean()), 4),
+        "by_site": qualities.round(4).tolist(),
+        "predicted_over_observed": ratios.round(2).tolist(),
+    }
+
+
+@click.command()
+@click.argument("folders", nargs=-1, type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option("--epsilon", default=4.0, show_default=True, type=click.FloatRange(0, min_open=True))
+@click.option("--repeats", default=3, show_default=True, help="Runs per table; the noise differs.")
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
+def main(folders: tuple[Path, ...], epsilon: float, repeats: int, out: Path | None) -> None:
+    """Measure, and print JSON."""
+    with TemporaryDirectory() as scratch:
+        chosen = folders or write_shipped_tables(Path(scratch))
+        tables = {folder.name: compare(folder, epsilon, repeats) for folder in chosen}
+    publish({"privacy": f"ε = {epsilon:g} for one example at δ = 1e-5", "repeats": repeats, "tables": tables}, out)
+
+
+if __name__ == "__main__":
+    main()
