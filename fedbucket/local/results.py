@@ -88,6 +88,8 @@ def write_results(
     own_notices = (*federation.notices, *site_notices, *_check_tasks(federation, pool))
     if own_notices:
         summary |= store_notices([*own_notices, *read_notices(summary)])
+    if ending.learned and "evaluation" in summary:
+        summary |= store_notices([*read_notices(summary), *pool.call("calibration_notices", finished.round)])
     if (best := find(run.parent, str(keys.Best(settings.name)), Best)) is not None:
         run.best_model.write_bytes(run.parent.read(best.model, limit=ANY_SIZE))
         summary["best"] = best.model_dump(include={"round", "metric", "value"}) | {"file": run.best_model.name}

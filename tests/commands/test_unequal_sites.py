@@ -8,6 +8,7 @@ import onnxruntime
 import pandas as pd
 import pytest
 
+from fedbucket.exchange.settings import read_federation
 from tests.support.member_folders import run, text
 
 pytestmark = pytest.mark.lengthy
@@ -65,6 +66,14 @@ def test_the_report_has_a_heat_map_and_the_sites_and_its_auc_says_that_it_includ
 
 def test_a_validation_at_the_same_sites_says_that_it_includes_them(folder, output):
     assert "includes the effect of the site" in fit(folder, "validation", "--validate", folder / "default/out")
+
+
+def test_without_site_effects_the_run_names_the_miscalibrated_sites_and_the_remedy(folder):
+    output = fit(folder, "plain", "--target", "died", "--no-pairs", "--no-site-effects")
+    assert read_federation(folder / "plain/federation.toml").total_rounds == 21
+    assert "miscalibrated at hill (risk of 'yes' too high) and port (risk of 'yes' too low)" in output
+    assert "table.site_effects = true" in output
+    assert "effect of the site" not in output
 
 
 def test_another_model_refuses_the_options(folder):

@@ -120,7 +120,7 @@ def test_a_private_table_study_runs_across_clouds_in_packages_without_torch(tmp_
     files = [write_csv(tmp_path / f"site-{name}.csv", table, patients(1500, generator)) for name in "abc"]
     federation_from(tmp_path / "study", files)
     settings = tmp_path / "study" / "federation.toml"
-    settings.write_text(settings.read_text().replace("rounds = 15", "rounds = 3"))
+    settings.write_text(settings.read_text().replace("rounds = 15", "rounds = 3").replace('pairs = "auto"', ""))
     folder, summary = run_emulated(settings, "gcp", tmp_path / "run")
     assert set(summary["emulated"]["clients"].values()) == {"gcp", "azure", "own hardware"}
     assert [len(line["cohort"]) for line in read_rounds(folder.rounds)] == [3] * 9

@@ -73,7 +73,7 @@ class AdditiveKind(SumKind):
         if not self.has_site_effects:
             return description
         visible = "Site effects make each site's size, outcome rate and input means visible"
-        notice = Notice("not-adjusted-for-site", f"{visible}, with noise.")
+        notice = Notice("noised-site-effects", f"{visible}, with noise.")
         if self.settings.guarantee is None:
             notice = Notice("site-effects", f"{visible}, without noise.", "Secure aggregation cannot hide them.")
         return description._replace(notices=(*description.notices, notice))

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _VALUES_OF_A_NUMBER, _FEW_COMBINATIONS = 100, 10_000  # as many values as an age in years has
 _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combinations (table.holdout)"
 _OF_AVERAGE_SITE = ("average-site", "mean-intercept")  # the codes of notices on predictions, and not on the study
-_CLEAR_SITE_EFFECT = 4.0  # standard errors
+_CLEAR_SITE_EFFECT = 6.0  # standard errors, which are rather too small
 _LARGE_SITE_EFFECT = 0.4  # in log-odds, or in standard deviations of the target
 _GROUPS_HELD_OUT = Notice(
     "narrow-intervals",
