@@ -363,7 +363,13 @@ ROLES: dict[str, tuple[str, ...]] = {
     ),
     "report": ("fedbucket.report", "fedbucket.runs.export"),
     "docx": ("fedbucket.report.word", "fedbucket.report.word_figures"),
-    "parquet": ("fedbucket.tables.parquet", "fedbucket.tables.arrow"),
+    "parquet": (
+        "fedbucket.tables.parquet",
+        "fedbucket.tables.arrow",
+        "fedbucket.tables.data_frames",
+        "fedbucket.tables.site_split",
+    ),
+    "sklearn": ("fedbucket.interactive.estimators",),
     "sql": (
         "fedbucket.extraction.columns",
         "fedbucket.extraction.database",

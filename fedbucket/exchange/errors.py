@@ -129,6 +129,10 @@ class RequestError(SettingsError, TaskError):
         FedbucketError.__init__(self, self.problems[0])
 
 
+class UnusableInput(FedbucketError, ValueError):
+    """An estimator cannot use its data or its parameters. scikit-learn expects a ValueError."""
+
+
 class LimitExceeded(TaskError):
     """A table is beyond a size limit. No other declaration of its format would help, so none is tried."""
 

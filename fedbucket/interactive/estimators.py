@@ -14,21 +14,19 @@ from sklearn.utils import assert_all_finite, check_array, check_consistent_lengt
 from sklearn.utils.multiclass import check_classification_targets
 from sklearn.utils.validation import check_is_fitted, validate_data
 
-from fedbucket.exchange.errors import FedbucketError, SettingsError, TaskError
+from fedbucket.exchange.errors import SettingsError, TaskError, UnusableInput
 from fedbucket.exchange.notices import Notice
 from fedbucket.interactive.creation import new
 from fedbucket.interactive.study import StudyWarning, warn_of
 from fedbucket.models.table_model import TableModel
+from fedbucket.runs.result import Result
 from fedbucket.tables.normalising import level_key
-
-
-class UnusableInput(FedbucketError, ValueError):
-    """An estimator cannot use its data or its parameters. scikit-learn expects a ValueError."""
 
 
 class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
     """What both estimators share: each fit is one local study."""
 
+    result_: Result | None
     __metadata_request__fit = {"sites": True, "persons": True}  # noqa: RUF012 - scikit-learn's form of a default
 
     def __init__(

@@ -88,7 +88,7 @@ class Sites:
 
     def leave_out(self, name: str, reason: str) -> None:
         """Move a column from `names` to `partial`."""
-        self.names.remove(name)
+        self.names = [each for each in self.names if each != name]
         self.partial[name] = reason
 
     def is_sampled(self, name: str) -> bool:
