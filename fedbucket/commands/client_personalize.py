@@ -114,6 +114,7 @@ def _to_json(federation: str, result: Personalization, out: Path) -> dict[str, A
         "privacy": NOT_COVERED,
         "strength": result.model.strength,
         "training_rows": result.model.rows,
+        "refitted_rows": result.refitted.rows if result.refitted else None,
         "held_out_rows": scores["federated"].rows if scores else 0,
         "metrics": {model: each.metrics for model, each in scores.items()},
         "gains": {name: each.model_dump() for name, each in gain.items()},
@@ -129,4 +130,5 @@ def _describe(federation: str, result: Personalization, out: Path) -> str:
         lines += [*table([(shown.caption, *shown.head[1:]), *((row.label, *row.cells) for row in shown.rows)]), ""]
     else:
         lines.append("not evaluated: the client has no held-out rows")
+    lines += wrap(result.refit_note) if result.refitted else []
     return visible("\n".join([*lines, f"privacy: {NOT_COVERED}", f"model: {out}"]))

@@ -180,7 +180,7 @@ class Site(ABC, Generic[Model]):
     @cached_property
     def own_models(self) -> "OwnModels":
         """The additive model and the boosted trees of the site's training rows; raises TooFewRows."""
-        from fedbucket.learners.stacking.own_models import fit_own_models  # no round needs it
+        from fedbucket.learners.stacking.own_models import fit_own_models  # only tables need it
 
         assert self.schema is not None, "see has_own_models"
         return fit_own_models(self.schema, *self.read_training_rows())
@@ -192,10 +192,11 @@ class Site(ABC, Generic[Model]):
         except TooFewRows:
             return None
 
-    def read_training_rows(self) -> tuple[Columns, Indices]:
+    def read_training_rows(self, with_held_out: bool = False) -> tuple[Columns, Indices]:
         """Return the training rows of the site's table, and the person of each."""
         assert self.schema is not None, "see has_own_models"
-        return read_training_rows(self.source, self.schema, self._find_holdout_key(), self.access.client.person)
+        key, person = self._find_holdout_key(), self.access.client.person
+        return read_training_rows(self.source, self.schema, key, person, with_held_out=with_held_out)
 
     def _find_holdout_key(self) -> bytes:
         return b""
@@ -207,6 +208,10 @@ class Site(ABC, Generic[Model]):
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Model]:
         """Return the global model in a file, adapted to the site's training rows; raises TooFewRows."""
         raise TaskError(f"the model of {self.settings.name} cannot be personalised")
+
+    def refit_personalized(self, data: bytes) -> Personalized | None:
+        """Return what `personalize` fits, but on the held-out rows too; None if the evaluated model is the one kept."""
+        return None
 
     def measure_gradient_norms(self, data: bytes, most: int) -> list[float]:
         """Return the exact gradient norms of at most `most` training examples at the model in a file, if it has any."""

@@ -29,11 +29,20 @@ class Personalization:
     Attributes:
         file: the model as a safetensors file.
         scores: of "federated", "personalized" and, for a table, "best_alone" on the held-out rows; empty without any.
+        refitted: the model in `file`, if that was fitted again with the held-out rows.
     """
 
     model: Personalized
     file: bytes
     scores: dict[str, Scores]
+    refitted: Personalized | None = None
+
+    @property
+    def refit_note(self) -> str:
+        """How the file differs from the evaluated model; empty if it does not."""
+        if self.refitted is None:
+            return ""
+        return f"The saved model was then fitted again on all {self.refitted.rows:,} rows: {self.refitted.strength}."
 
     def save(self, path: Path) -> None:
         """Write the file, for its owner alone."""
@@ -64,15 +73,16 @@ def personalize(
     refuse_unless_personalizable(settings)
     site = open_agreed_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key))
     personalized, model = site.personalize(global_model)
-    file = dump_personalized(personalized, global_model, client.id, site.schema)
     after = site.score(model)
+    refitted = site.refit_personalized(global_model) if after else None
+    file = dump_personalized(refitted or personalized, global_model, client.id, site.schema)
     before = site.score(site.open_model(global_model)) if after else None
     scores = {"federated": before, "personalized": after} if before and after else {}
     own = site.find_own_models() if scores else None
     best_alone = site.score_predictor(own.better) if own else None
     if best_alone is not None:
         scores[BEST_ALONE] = best_alone
-    return Personalization(personalized, file, scores)
+    return Personalization(personalized, file, scores, refitted)
 
 
 def refuse_unless_personalizable(settings: FederationSettings) -> None:

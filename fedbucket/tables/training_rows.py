@@ -6,21 +6,29 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.exchange.settings import Table
-from fedbucket.tables.columns import Columns, read_split
+from fedbucket.tables.columns import Columns, join_columns, read_split
 from fedbucket.tables.encoding import Splitter
 from fedbucket.tables.parsing import read_blocks
 
 
 def read_training_rows(
-    path: str | Path, table: Table, holdout_key: bytes = b"", own_person: str | None = None
+    path: str | Path,
+    table: Table,
+    holdout_key: bytes = b"",
+    own_person: str | None = None,
+    *,
+    with_held_out: bool = False,
 ) -> tuple[Columns, NDArray[np.int64]]:
     """Return the training rows in the file's order, each with weight 1, and the index of each row's person.
 
     If the table has no person column, the site's `own_person` serves. A row without either is a person of its own.
+    With `with_held_out`, the held-out rows follow.
     """
     own_person = None if table.person else own_person
-    rows = read_split(path, table, with_persons=True, holdout_key=holdout_key, own_person=own_person).training
-    persons = np.arange(len(rows)) if rows.persons is None else rows.persons
+    split = read_split(path, table, with_persons=True, holdout_key=holdout_key, own_person=own_person)
+    parts = list(split) if with_held_out else [split.training]
+    rows, named = join_columns(parts), [part.persons for part in parts if part.persons is not None]
+    persons = np.concatenate(named) if named else np.arange(len(rows))
     if rows.own_persons is not None:
         _, first_rows, person_of_row = np.unique(rows.own_persons, return_index=True, return_inverse=True)
         persons = np.where(rows.own_persons == 0, persons, first_rows[person_of_row])

@@ -46,6 +46,9 @@ def test_without_torch_it_writes_one_private_file_and_agrees_with_the_run(traine
     assert contents(tmp_path) == before | {saved: saved.read_bytes()}  # neither the bucket nor the ledger has changed
     assert saved.stat().st_mode & 0o777 == 0o600
     assert MARK in result["privacy"]
+    assert result["refitted_rows"] == result["training_rows"] + result["held_out_rows"] == 1500
+    own = fedbucket.load(saved).predictor.additive
+    assert own.mass[own.terms[0].nodes].sum() == pytest.approx(1500, rel=0.05)
     in_run = json.loads((trained() / "summary.json").read_text())["by_client"]["a"]["metrics"]
     for model in ("federated", "personalized"):
         assert result["metrics"][model] == pytest.approx(in_run[model])

@@ -6,6 +6,7 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.model_file import read_model_file
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.personalization import Personalized
+from fedbucket.learners.stacking.own_models import fit_own_models
 from fedbucket.learners.sums.site import SumSite
 from fedbucket.models.table_model import Predictor
 
@@ -16,10 +17,18 @@ class AdditiveSite(SumSite):
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Predictor]:
         from fedbucket.learners.additive.personalization import personalize_additive  # imports SciPy's optimizers
 
+        return personalize_additive(self._read_federated(data), self.own_models)
+
+    def refit_personalized(self, data: bytes) -> Personalized:
+        from fedbucket.learners.additive.personalization import personalize_additive
+
+        own = fit_own_models(self.table, *self.read_training_rows(with_held_out=True))
+        return personalize_additive(self._read_federated(data), own)[0]
+
+    def _read_federated(self, data: bytes) -> AdditiveModel:
         name = self.settings.name
         file = read_model_file(data, name)
         if file is None or file.table != self.table:
             raise TaskError(f"the global model of {name} does not have the agreed [table]: run `fedbucket verify`")
         self.kind.load(file, name).require_fitted(name)
-        federated = AdditiveModel.from_state(self.table, file.state).at_site(self.id)
-        return personalize_additive(federated, self.own_models)
+        return AdditiveModel.from_state(self.table, file.state).at_site(self.id)
