@@ -155,7 +155,7 @@ class TableModel:
     @property
     def sites(self) -> tuple[str, ...]:
         """The clients that have an effect of their own in the model."""
-        return self.table.regression.site_effects if self.table.is_regression else ()
+        return tuple(self.table.regression.site_effects) if self.table.is_regression else ()
 
     def at_site(self, client: str) -> "TableModel":
         """Return the model that predicts for a client's rows. It differs only for a model with site effects.

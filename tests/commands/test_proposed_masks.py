@@ -96,7 +96,8 @@ def test_a_damaged_key_is_an_error_and_drops_no_masks(new):
 @pytest.mark.parametrize("model", ["additive", "glm"])
 @pytest.mark.parametrize("sites", [3, 11])
 def test_start_plans_the_same_study_as_from_a_draft_without_masks(new, sites, model):
-    proposed, unmasked = new(sites, "--model", model), new(sites, "--model", model, "--no-secure-aggregation", name="o")
+    options = ("--model", model, "--site-effects")  # whether a regression's default has them depends on the noise
+    proposed, unmasked = new(sites, *options), new(sites, *options, "--no-secure-aggregation", name="o")
     for members in (2, 3, 5, 11, 26):
         for request in ({}, {"masked": False}, {"changes": {"round.quorum": 2}}):
             planned = plan(proposed, members, **request)

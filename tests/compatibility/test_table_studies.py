@@ -1,6 +1,7 @@
 """Table studies that earlier versions wrote (see `table_studies`) open, verify, resume and give the same figures."""
 
 import json
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
@@ -83,6 +84,19 @@ def without_corrected_intervals(results):
     return results | {"validation": {"overall": select(found["overall"]), **parts}}
 
 
+def without_adjusted_counts(earlier, current):
+    """Return results without the counts of a private baseline table, which now add up. Each must have stayed near."""
+    if not earlier.get("baseline") or not earlier["error"]:
+        return earlier
+    earlier = deepcopy(earlier)
+    for field in filter(earlier.get, ("baseline", "baseline_by_site")):
+        for line, adjusted in zip(earlier[field]["lines"], current[field]["lines"], strict=True):
+            if line["statistic"] in ("count", "missing") and "cells" in line:
+                values = [cell["value"] for cell in line.pop("cells")]
+                assert [cell["value"] for cell in adjusted["cells"]] == pytest.approx(values, abs=3 * earlier["error"])
+    return earlier
+
+
 def assert_same_state(current, earlier):
     assert current["status"]["finished"] == earlier["status"]["finished"]
     if "ledger" in earlier:
@@ -97,7 +111,8 @@ def test_a_finished_study_verifies_and_gives_the_same_figures(commit, name, unpa
     assert field_names({key: earlier[key] for key in state}) - field_names(state) == set()
     is_corrected = (commit, name) == ("d0f592f", "statistics")
     kept = without_corrected_figures(earlier["results"]) if is_corrected else earlier["results"]
-    assert_contains(read_results(name), without_corrected_intervals(kept))
+    results = read_results(name)
+    assert_contains(results, without_adjusted_counts(without_corrected_intervals(kept), results))
     assert before.items() <= stored_objects().items()
 
 

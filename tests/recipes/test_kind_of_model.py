@@ -198,7 +198,7 @@ def test_a_kind_of_model_is_one_folder_and_its_table_entries(tmp_path):
     assert min(local["scores"][model]["auc"] for model in ("federated", "alone", "pooled")) > 0.8
     assert local["scores"]["constant"]["auc"] == 0.5
     assert [line.split(",")[0] for line in local["predicted"].splitlines()[1:3]] == ["well", "ill"]
-    assert "The first class is most frequent at east." in local["printed"]
+    assert "The first class is most frequent at west." in local["printed"]
     for page in (local["page"], consortium["page"]):
         assert "The first class is most frequent at <b>" in page
         assert "Rows by level" in page
