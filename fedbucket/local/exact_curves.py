@@ -30,10 +30,14 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
         )
         for name, client in federation.clients.items()
     )
-    rows = join_columns([sum_kind_of(settings).open_site(access).rows(None) for access in accesses])
+    by_site = {access.client.id: sum_kind_of(settings).open_site(access).rows(None) for access in accesses}
+    rows = join_columns(list(by_site.values()))
+    outputs = [model.at_site(site).predictor.outputs(own.values) for site, own in by_site.items() if len(own)]
+    if not outputs:
+        return None
     # Of two classes, only the second is scored. More classes are pooled, each against the rest.
     first_class = 1 if len(model.classes) == 2 else 0
-    predicted = model.predictor.outputs(rows.values)[:, first_class:].ravel()
+    predicted = np.concatenate(outputs)[:, first_class:].ravel()
     is_event = (rows.values[model.table.target][:, None] == np.arange(first_class, len(model.classes))).ravel()
     if is_event.all() or not is_event.any():
         return None

@@ -86,13 +86,6 @@ class AdditiveModel:
         """Return the model for a client's rows. One without an effect of its own gets the average."""
         return replace(self, site=client if client in self.site_effects else None)
 
-    def scaled(self, factor: float) -> "AdditiveModel":
-        """Return the model whose scores are `factor` times as large."""
-        tensors = self.to_tensors()
-        for name in tensors.keys() & {"model.effects", "model.intercept", "model.pair_weights"}:
-            tensors[name] = factor * tensors[name]
-        return AdditiveModel.from_state(self.table, tensors)
-
     @property
     def site_intercept(self) -> Floats:
         """The intercept with the effect of `site`."""
