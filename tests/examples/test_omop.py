@@ -18,7 +18,7 @@ pytestmark = pytest.mark.lengthy
 
 
 def assert_equals_pooled_extracts(folder):
-    pooled = pd.concat(pd.read_parquet(folder / f"{site}.parquet") for site in omop.PERSONS)
+    pooled = pd.concat(pd.read_parquet(folder / f"{site}.parquet").assign(site=site) for site in omop.PERSONS)
     pooled = pooled.astype({"age": float, "hba1c": float})
     assert pooled["person_id"].is_unique
     assert pd.read_csv(folder / "count/eligible.csv")["rows"].tolist() == [len(pooled)]
@@ -34,7 +34,8 @@ def assert_equals_pooled_extracts(folder):
 
     coefficients = json.loads((folder / "odds-ratios/summary.json").read_text())["regression"]["coefficients"]
     pooled["y"] = (pooled["admitted"] == "yes").astype(int)
-    model = smf.glm("y ~ age + hba1c + heart_failure + metformin + sex", pooled, family=sm.families.Binomial())
+    pooled["site"] = pd.Categorical(pooled["site"], pooled["site"].value_counts().index)  # the largest is the reference
+    model = smf.glm("y ~ age + hba1c + heart_failure + metformin + sex + site", pooled, family=sm.families.Binomial())
     for term in coefficients:
         term["term"] = term["term"].replace(": ", "[T.")  # as statsmodels names a level, up to its last bracket
     assert_equals_reference(coefficients, model.fit(tol=1e-13))
