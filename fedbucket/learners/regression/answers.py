@@ -39,7 +39,7 @@ def _count_associations(terms: TermTable) -> Answer:
     if not given:
         return Answer("", f"No {terms.measure} can be given", f" for {outcome}.")
     clear = sum(not effect.ends[0] <= no_effect <= effect.ends[1] for effect in given)
-    withheld = f", and {len(effects) - len(given)} more withheld" if len(given) < len(effects) else ""
+    withheld = f" ({len(effects) - len(given)} more withheld)" if len(given) < len(effects) else ""
     return Answer(
         f"For {outcome}, ",
         f"{clear} of {len(given)} {terms.measure}s",

@@ -12,7 +12,7 @@ from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.forecast import forecast_regression
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.regression.notes import METHOD_NAMES, SITE_DISCLOSURE, describe_own_fits
+from fedbucket.learners.regression.notes import METHOD_NAMES, NOISED_SITE_DISCLOSURE, SITE_DISCLOSURE, describe_own_fits
 from fedbucket.learners.regression.presentation import present_regression
 from fedbucket.learners.regression.table_model import load_regression
 from fedbucket.learners.regression.time_grid import warn_of_event_times
@@ -58,7 +58,7 @@ class RegressionKind(SumKind):
         if table.per_site:
             notices.append(describe_own_fits(table))
         elif table.regression.site_effects:
-            notices.append(SITE_DISCLOSURE)
+            notices.append(NOISED_SITE_DISCLOSURE if self.settings.guarantee else SITE_DISCLOSURE)
         return Description(f"{model} of {table.target!r}, on all complete rows", notices=tuple(notices))
 
     def list_splits(self) -> list[SplitBy]:
