@@ -6,6 +6,7 @@ from importlib.util import find_spec
 
 from fedbucket.exchange.errors import FedbucketError
 
+OUT_OF_MEMORY = "the data or the model do not fit in memory: use fewer rows or columns, or a machine with more memory"
 _SECURE = ("cryptography",)
 _CLIENT = ("torch", "scipy", "dp_accounting")
 _REPORT = ("jinja2",)
@@ -48,6 +49,8 @@ def own_errors(extra: str | None = None) -> Iterator[None]:
         if needed is None:
             raise
         raise FedbucketError(_describe_missing(str(error.name), needed)) from error
+    except MemoryError as error:
+        raise FedbucketError(OUT_OF_MEMORY) from error
     except BrokenPipeError:
         raise  # as in `… | head`: click exits silently
     except OSError as error:

@@ -13,17 +13,19 @@ from pathlib import Path, PurePath, PurePosixPath
 
 from fedbucket.client.private_state import make_private
 from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import NotFound, SettingsError
+from fedbucket.exchange.errors import AccessDenied, NotFound, SettingsError
 from fedbucket.exchange.settings import ClientSettings, Identity
 from fedbucket.exchange.stores import ObjectInfo, Store, open_store
 from fedbucket.exchange.stores.cloud import CloudStore
 from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.tables.provenance import combine_digests, read_file_digest, read_object_digest
 from fedbucket.tables.sources import Source
+from fedbucket.tables.stale_parts import LOG_FOLDERS, VERSIONED
 
 log = logging.getLogger(__name__)
 
 _PARQUET = ".parquet"
+_HUDI_MARKERS = (".hoodie/hoodie.properties", ".hoodie_partition_metadata")  # the reader of tables must see them
 _BLOCK = 2**24  # bytes per request: a compromise between the number of requests and memory
 
 
@@ -135,7 +137,7 @@ def mirror(
     home = cache / sha256(f"{store.url}/{name}{'' if only is None else ' (outline)'}".encode())
     copy = home / versions
     if not copy.exists():
-        _copy(store, found, copy, cache, found if only is None else only)
+        _copy(store, name, found, copy, cache, found if only is None else only)
         for other in home.iterdir():
             if other != copy:
                 shutil.rmtree(other, ignore_errors=True)  # another process may be removing it too
@@ -167,7 +169,7 @@ def _under(store: Store, prefix: str) -> dict[str, ObjectInfo]:
         _check_path(local)
         if local in folders:
             raise ValueError(f"{local!r} is both an object and a folder: rename one")
-        if any(part.startswith(".") for part in local.split("/")):
+        if any(part.startswith(".") for part in local.split("/")) and not local.endswith(_HUDI_MARKERS):
             hidden.append(local)
         else:
             found[local] = info
@@ -183,11 +185,15 @@ def _check_path(name: str) -> None:
             raise ValueError(f"the object name {name!r} cannot be a local path: rename it")
 
 
-def _copy(store: Store, found: dict[str, ObjectInfo], copy: Path, cache: Path, wanted: Container[str]) -> None:
+def _copy(
+    store: Store, name: str, found: dict[str, ObjectInfo], copy: Path, cache: Path, wanted: Container[str]
+) -> None:
     make_private(copy.parent)
     with tempfile.TemporaryDirectory(dir=cache) as folder:
         whole = Path(folder) / "whole"
         whole.mkdir()
+        if all(info.key != name for info in found.values()) and _is_in_versioned_table(store, name):
+            (whole / VERSIONED).touch()
         for local, info in found.items():
             (whole / local).parent.mkdir(parents=True, exist_ok=True)
             if local in wanted:
@@ -199,6 +205,19 @@ def _copy(store: Store, found: dict[str, ObjectInfo], copy: Path, cache: Path, w
         except OSError:
             if not copy.exists():  # otherwise another process finished the same copy first
                 raise
+
+
+def _is_in_versioned_table(store: Store, name: str) -> bool:
+    """Return whether a prefix is a partition of a Delta, Hudi or Iceberg table, as far as the client may look."""
+    parts = name.strip("/").split("/")
+    while parts and ("=" in parts[-1] or parts[-1] == "data"):
+        is_data = parts.pop() == "data"
+        with suppress(AccessDenied):
+            for log_folder in ("metadata",) if is_data else LOG_FOLDERS:
+                objects = store.list("/".join([*parts, log_folder, ""]))
+                if any(not is_data or info.key.endswith(".metadata.json") for info in objects):
+                    return True
+    return False
 
 
 def _download(store: Store, info: ObjectInfo, path: Path) -> None:

@@ -23,6 +23,7 @@ from fedbucket.exchange.errors import (
 )
 from fedbucket.exchange.settings import ClientSettings
 from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.extras import OUT_OF_MEMORY
 from fedbucket.local.executor import Outcome, die_with_parent
 from fedbucket.local.learner import LocalSites
 from fedbucket.local.notifying_store import NotifyingStore
@@ -59,6 +60,8 @@ class Worker:
             return outcome(error=f"{prefix}{error}", permanent=True)
         except FedbucketError as error:
             return outcome(error=f"{prefix}{type(error).__name__}: {error}")
+        except MemoryError:
+            return outcome(error=prefix + OUT_OF_MEMORY, permanent=True)
         except ExceptionGroup as group:
             causes = [error for error in group.exceptions if isinstance(error, _PERMANENT)]
             return outcome(error=prefix + "; ".join(map(str, causes or group.exceptions)), permanent=bool(causes))

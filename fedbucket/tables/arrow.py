@@ -147,7 +147,9 @@ def open_parquet(path: Path) -> RawTable:
                     rows_read += len(batch)
                     advance(rows_read / max(file.metadata.num_rows, 1))
         except MemoryError as error:
-            raise LimitExceeded(f"{path}: its cells do not fit in memory: export it without long texts") from error
+            raise LimitExceeded(
+                f"{path}: it does not fit in memory: export fewer rows, columns or long cells"
+            ) from error
         except (pa.ArrowException, OSError) as error:
             raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
 

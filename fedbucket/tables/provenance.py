@@ -6,16 +6,19 @@ encoding, in which a key-value pair is the key, a field header, the value's leng
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.stores import ObjectInfo, Readable
+from fedbucket.exchange.stores import ObjectInfo, Store
 
 QUERY_KEY = "fedbucket.query_sha256"
 
 _PAIR = re.compile(re.escape(QUERY_KEY.encode()) + rb"\x18\x40([0-9a-f]{64})")
 _MAGIC = b"PAR1"
 _TRAILER = 8  # bytes at the end of a file: the footer's length, and the magic number
+_MOST_CACHED = 100_000
+_digests: dict[tuple[str, str, str, int], str | None] = {}
 
 
 def read_file_digest(path: Path) -> str | None:
@@ -29,15 +32,21 @@ def read_file_digest(path: Path) -> str | None:
         return _find_digest(read, path.stat().st_size)
 
 
-def read_object_digest(store: Readable, info: ObjectInfo) -> str | None:
-    """Return the digest of the query that made an object, of which only the footer is read."""
+def read_object_digest(store: Store, info: ObjectInfo) -> str | None:
+    """Return the digest of the query that made an object, whose footer is read once for each version."""
 
     def read(offset: int, length: int) -> bytes:
         buffer = bytearray(length)
         store.read_into(info.key, offset, memoryview(buffer), info.version)
         return bytes(buffer)
 
-    return _find_digest(read, info.size)
+    key = (store.url, info.key, info.version, info.size)
+    with suppress(KeyError):
+        return _digests[key]
+    if len(_digests) >= _MOST_CACHED:
+        _digests.clear()
+    digest = _digests[key] = _find_digest(read, info.size)
+    return digest
 
 
 def combine_digests(digests: set[str | None]) -> str | None:

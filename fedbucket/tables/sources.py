@@ -17,6 +17,7 @@ from fedbucket.tables.normalising import name_key, tidy_text
 from fedbucket.tables.progress import Advance, track_reading
 from fedbucket.tables.raw import RawColumn, RawTable, Skipped, require_library
 from fedbucket.tables.reading import describe_missing, unnamed
+from fedbucket.tables.stale_parts import refuse_stale_parts
 
 _NOT_TABLES = {".crc", ".json", ".md", ".pdf", ".log", ".toml", ".yaml", ".yml"}
 _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
@@ -76,8 +77,6 @@ def list_shards(path: Path) -> list[Path]:
         return [path]
     if has_images(path):
         return [find_manifest(path) or path]
-    if (path / "_delta_log").exists() or any((path / "metadata").glob("*.metadata.json")):
-        raise TaskError(f"{path}: a Delta or Iceberg table keeps deleted rows in its files: export it as Parquet")
     shards = [
         file
         for file in sorted(path.rglob("*"))
@@ -86,6 +85,7 @@ def list_shards(path: Path) -> list[Path]:
         and file.is_file()
         and file.stat().st_size
     ]
+    refuse_stale_parts(path, shards)
     if not shards:
         raise TaskError(f"{path}: expected table files in this folder, got none")
     return shards

@@ -80,11 +80,14 @@ class ClippedLearner(SumLearner):
 
     def divide(self, rows: Columns) -> Iterator[Columns]:
         """Yield chunks that keep each person's rows together, as they are clipped together."""
-        if rows.persons is None:
+        if rows.persons is None or not len(rows):
             yield from rows.chunks()
             return
-        groups = rows.persons % len(list(rows.chunks())) if len(rows) else rows.persons
-        yield from (rows.take(groups == group) for group in np.unique(groups))
+        groups = rows.persons % len(list(rows.chunks()))
+        order = np.argsort(groups.astype(np.min_scalar_type(groups.max())), kind="stable")  # a radix sort
+        for members in np.split(order, np.cumsum(np.bincount(groups))[:-1]):
+            if len(members):
+                yield rows.take(members)
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         stage, _ = self._stages[round_]

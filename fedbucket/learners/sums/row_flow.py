@@ -119,7 +119,7 @@ class FlowCountingLearner(SumLearner):
     def _count_units(self, rows: Columns) -> float:
         """Return the number of rows or, if they are the protected unit, of persons."""
         if self.study.noise_sd and rows.persons is not None:
-            return len(np.unique(rows.persons))
+            return int(np.count_nonzero(np.bincount(rows.persons)))
         return float(rows.weights.sum())
 
 

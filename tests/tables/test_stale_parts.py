@@ -1,0 +1,83 @@
+"""Folders and prefixes that hold more or less than the table."""
+
+import json
+import time
+from dataclasses import replace
+
+import pytest
+
+import emulation
+from fedbucket.client.data import fetch
+from fedbucket.emulators.stores.buckets import make_bucket
+from fedbucket.exchange.errors import FedbucketError, TaskError
+from fedbucket.exchange.stores import open_store
+from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.extras import own_errors
+from fedbucket.tables.provenance import read_object_digest
+from fedbucket.tables.sources import list_shards
+
+ROWS = "a,b\n1,2\n"
+OLD, NEW = "part-0-tid-1-x.csv", "part-0-tid-2-x.csv"
+CLEAN = {f"t/{NEW}": ROWS, "t/_started_2": "", "t/_committed_2": json.dumps({"added": [NEW], "removed": [OLD]})}
+STALE = {
+    "failed job": ("t", CLEAN | {"t/_started_3": "", "t/part-0-tid-3-x.csv": ROWS}),
+    "failed attempt": ("t", CLEAN | {"t/part-0-tid-2-y.csv": ROWS}),
+    "overwritten": ("t", CLEAN | {f"t/{OLD}": ROWS}),
+    "running job": ("t", {"t/a.csv": ROWS, "t/_temporary/0/task/b.csv": ROWS}),
+    "hudi": ("t", {"t/a.csv": ROWS, "t/.hoodie/hoodie.properties": "x"}),
+    "hudi within": ("t", {"t/u/a.csv": ROWS, "t/u/.hoodie/hoodie.properties": "x"}),
+    "delta partition": ("t/y=1/m=2", {"t/y=1/m=2/a.csv": ROWS, "t/_delta_log/0.json": "{}"}),
+    "delta within": ("t", {"t/u/a.csv": ROWS, "t/u/_delta_log/0.json": "{}"}),
+    "iceberg data": ("t/data", {"t/data/a.csv": ROWS, "t/metadata/1.metadata.json": "{}"}),
+}
+
+
+@pytest.fixture(scope="module")
+def bucket():
+    with emulation.gcs() as variables, pytest.MonkeyPatch.context() as patch:
+        for name, value in variables.items():
+            patch.setenv(name, value)
+        make_bucket("gs://exports")
+        yield open_store("gs://exports").with_any_names()
+
+
+@pytest.fixture(params=["folder", pytest.param("bucket", marks=pytest.mark.lengthy)])
+def place(request, tmp_path):
+    def in_folder(name, files):
+        for path, content in files.items():
+            (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / path).write_text(content)
+        return tmp_path / name
+
+    def in_bucket(name, files):
+        store = request.getfixturevalue("bucket")
+        for path, content in files.items():
+            store.create(f"{tmp_path.name}/{path}", content.encode())
+        return fetch(store, f"{tmp_path.name}/{name}", tmp_path)
+
+    return in_folder if request.param == "folder" else in_bucket
+
+
+@pytest.mark.parametrize("case", STALE)
+def test_stale_parts_are_refused_with_a_remedy(place, case):
+    with pytest.raises(TaskError, match="export"):
+        list_shards(place(*STALE[case]))
+
+
+def test_a_clean_export_is_read_although_a_failed_job_left_its_marker(place):
+    assert [shard.name for shard in list_shards(place("t", CLEAN | {"t/_started_3": ""}))] == [NEW]
+
+
+def test_the_footer_of_an_unchanged_object_is_read_once(monkeypatch, tmp_path):
+    store, reads = MemoryStore(time.time, f"memory://{tmp_path.name}"), []
+    store.create("a.parquet", bytes(20))
+    monkeypatch.setattr(store, "read_into", lambda *given: reads.append(given[-1]))
+    info = store.stat("a.parquet")
+    for each in (info, info, replace(info, version="other")):
+        read_object_digest(store, each)
+    assert reads == [info.version, "other"]
+
+
+def test_running_out_of_memory_is_a_plain_error():
+    with pytest.raises(FedbucketError, match="memory"), own_errors():
+        bytearray(2**60)
