@@ -22,7 +22,7 @@ class AdditiveSite(SumSite):
     def refit_personalized(self, data: bytes) -> Personalized:
         from fedbucket.learners.additive.personalization import personalize_additive
 
-        own = fit_own_models(self.table, *self.read_training_rows(with_held_out=True))
+        own = fit_own_models(self.table, *self.read_training_rows(with_held_out=True), is_final=True)
         return personalize_additive(self._read_federated(data), own)[0]
 
     def _read_federated(self, data: bytes) -> AdditiveModel:

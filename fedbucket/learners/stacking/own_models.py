@@ -12,7 +12,7 @@ from fedbucket.learners.additive.baseline import fit_without_noise
 from fedbucket.learners.additive.defaults import refuse_too_wide
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.personalization import Indices, measure_loss, split_folds
-from fedbucket.learners.trees.local_boosting import fit_boosting
+from fedbucket.learners.trees.local_boosting import QUICK, THOROUGH, fit_boosting
 from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.results.comparison import LocalModel
 from fedbucket.tables.columns import Columns, Parsed, join_columns
@@ -66,15 +66,16 @@ class PooledAtSite:
         return self.trees.outputs({**rows, _SITE: np.full(len(next(iter(rows.values()))), self.site)})
 
 
-def fit_own_models(table: Table, rows: Columns, persons: Indices) -> OwnModels:
+def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool = False) -> OwnModels:
     """Return both models of a site's training rows; raises TooFewRows.
 
     Args:
         persons: shape (n,): rows with the same number are validated together.
+        is_final: whether the models will be kept. Their trees then take about three times as long, for a small gain.
     """
     folds = _choose_folds(persons)
     validated = [held for _, held in folds]
-    boosting, boosted = fit_boosting(table, rows, validated, _SEED)
+    boosting, boosted = fit_boosting(table, rows, validated, _SEED, THOROUGH if is_final else QUICK)
     scores: dict[LocalModel, Floats] = {"boosting": boosted}
     additive, schema = None, table.model_copy(update={"model": "additive"})
     if _fits_additive(schema):

@@ -5,6 +5,7 @@ one adds one tree at a time. Both give `BoostedTrees`.
 """
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 from numpy.random import Generator, default_rng  # noqa: TID251 - the caller gives the seed
@@ -21,21 +22,36 @@ from fedbucket.learners.trees.schedule import SPLITS
 from fedbucket.tables.columns import Columns
 from fedbucket.tables.encoding import Floats
 
-_RATE, _MOST_TREES = 0.1, 300
-_PATIENCE, _PROGRESS = 10, 0.002  # so many trees must lower the validation loss by this share
+_MORE_TREES = 1.2  # all rows support more trees than those of a fold
+_PROGRESS = 0.002  # share of the validation loss
 _ROW_SHARE, _MOST_ROWS = 0.8, 20_000  # that choose the splits of one tree; all rows give its leaves' values
-_ROWS_PER_CUT, _FEWEST_CUTS, _MOST_CUTS = 16, 32, 254
-_LEAST_ROWS, _LEAST_CURVATURE = 5.0, 1.0  # of a leaf, for a numeric target and for classes
+_FEWEST_CUTS, _MOST_CUTS = 32, 254
+_LEAST_ROWS, _LEAST_CURVATURE = 5.0, 0.3  # of a leaf, for a numeric target and for classes
 _SKETCH = 4  # random projections that stand for the residuals of more classes (Iosipoi and Vakhrushev, 2022)
 
 
-def fit_boosting(table: Table, rows: Columns, validated: Sequence[Indices], seed: int) -> tuple[BoostedTrees, Floats]:
+class Effort(NamedTuple):
+    """How finely trees are fitted. Boosting ends once `patience` trees have hardly lowered the validation loss."""
+
+    rate: float
+    most_trees: int
+    patience: int
+    rows_per_cut: int
+
+
+QUICK = Effort(rate=0.1, most_trees=300, patience=10, rows_per_cut=16)
+THOROUGH = Effort(rate=0.05, most_trees=600, patience=40, rows_per_cut=4)
+
+
+def fit_boosting(
+    table: Table, rows: Columns, validated: Sequence[Indices], seed: int, effort: Effort = QUICK
+) -> tuple[BoostedTrees, Floats]:
     """Return the trees of all rows, and the scores of each fold's rows from trees that were fitted without them.
 
     Args:
         validated: the rows of each fold. The scores have their order, and a numeric target's unit.
     """
-    cuts, fits, random = _place_cuts(table, rows), 1 + len(validated), default_rng(seed)
+    cuts, fits, random = _place_cuts(table, rows, effort.rows_per_cut), 1 + len(validated), default_rng(seed)
     binned, (observed, centre, scale) = _bin_inputs(table, cuts, rows), _encode_targets(table, rows)
     held = np.repeat(np.arange(1, fits), [len(fold) for fold in validated]), np.concatenate(validated)
     is_fitted = np.ones((fits, len(rows)), bool)
@@ -44,29 +60,30 @@ def fit_boosting(table: Table, rows: Columns, validated: Sequence[Indices], seed
     scores = np.repeat(intercepts[:, None, :], len(rows), axis=1)
     targets = rows.values[table.target][held[1]] if table.classes else observed[held[1], 0]
     trees, best_scores, losses = [], scores[held], [measure_loss(scores[held], targets)[0]]
-    while len(trees) < _MOST_TREES and not _has_stalled(losses):
+    while len(trees) < effort.most_trees and not _has_stalled(losses, effort.patience):
         residuals, curvatures = _differentiate(table, scores, observed)
         sample = _draw_sample(table, is_fitted, residuals, curvatures, random)
         leaves, divisions = grow_trees(binned, sample, fits, random)
         leaves += LEAVES * np.arange(fits)[:, None]
         steps = _sum_leaves(leaves, is_fitted, residuals) / (_sum_leaves(leaves, is_fitted, curvatures) + L2_PENALTY)
-        values = round_increments(_RATE * steps)
+        values = round_increments(effort.rate * steps)
         scores += values.take(leaves, axis=0)
         trees.append((divisions, values[:LEAVES]))
         losses.append(measure_loss(scores[held], targets)[0])
         if losses[-1] < min(losses[:-1]):
             best_scores = scores[held]
-    forest = _build_forest(count_bins(table, cuts), trees[: int(np.argmin(losses))], intercepts[0])
+    kept = round(_MORE_TREES * int(np.argmin(losses)))
+    forest = _build_forest(count_bins(table, cuts), trees[:kept], intercepts[0])
     return BoostedTrees(table, forest, cuts, centre, scale), centre + scale * best_scores
 
 
-def _has_stalled(losses: Sequence[float]) -> bool:
-    return len(losses) > _PATIENCE and min(losses) >= (1 - _PROGRESS) * min(losses[:-_PATIENCE])
+def _has_stalled(losses: Sequence[float], patience: int) -> bool:
+    return len(losses) > patience and min(losses) >= (1 - _PROGRESS) * min(losses[:-patience])
 
 
-def _place_cuts(table: Table, rows: Columns) -> Floats:
+def _place_cuts(table: Table, rows: Columns, rows_per_cut: int) -> Floats:
     numbers = {name: column for name, column in table.features.items() if not isinstance(column, Category)}
-    most = int(np.clip(len(rows) // _ROWS_PER_CUT, _FEWEST_CUTS, _MOST_CUTS))
+    most = int(np.clip(len(rows) // rows_per_cut, _FEWEST_CUTS, _MOST_CUTS))
     cuts = np.full((len(numbers), most), LARGEST)
     for own, (name, column) in zip(cuts, numbers.items(), strict=True):
         values = as_float32(column, rows.values[name])
