@@ -20,8 +20,9 @@ _BY_CLIENT_OF_TABLES = (BEST_ALONE, "federated", "personalized", "pooled_boostin
 _BASELINES_OF_TABLES = ("constant", "alone", "alone_boosting", "pooled", "pooled_boosting")
 _MEANS_OF_TABLES = ("federated", "personalized", BEST_ALONE, *reversed(_BASELINES_OF_TABLES))
 _BOOSTING = (
-    "Local-only and pooled models are of the federated model's kind, and boosting is gradient-boosted trees. The "
-    "better local model is a site's additive model or its boosting, chosen by cross-validation on its training rows."
+    "Local-only and pooled models are of the federated model's kind; additive ones have no interactions or site "
+    "effects. Boosting is gradient-boosted trees. The better local model is a site's additive model or its boosting, "
+    "chosen by cross-validation on its training rows."
 )
 _NEAR_CONSTANT = Notice(
     "no-better-than-constant",
@@ -138,7 +139,7 @@ def _tabulate_means(run: Run, name: str) -> Table:
         head, notes = ("Model", *results), (*notes, _BOOSTING)
         models = _list_models(results.values(), _MEANS_OF_TABLES)
         cells = zip(*(_format_values(result, models) for result in results.values()), strict=True)
-        labels = (sentence(model_label(model, run.constant)) for model in models)
+        labels = (sentence(model_label(model, "constant prediction")) for model in models)
         rows = tuple(Row(heading, own) for heading, own in zip(labels, cells, strict=True))
     notes += (_OUTSIDE_EPSILON,) if run.private else ()
     return Table("means", f"Mean {label(name)} of each model", head, rows, notes)

@@ -47,9 +47,10 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
     who = count(len(losers), "client does", "clients do") if losers else "no client does"
     among = "" if len(gains) == len(clients) else f" (of {count(len(gains), 'client')})"
     mean = gained(metric, Gain(gain=fmean(gain.gain for gain in gains)))
+    local = "the better local model" if any(each.best_alone_model for each in clients) else "local-only"
     return (
         f"Without personalisation, {federated[0].lower()}{federated[1:]} "
-        f"With personalisation{among}, {who} better local-only{chance}, and the mean gain over local-only is {mean}."
+        f"With personalisation{among}, {who} better local-only{chance}, and the mean gain over {local} is {mean}."
     )
 
 

@@ -16,7 +16,8 @@ def judge_personalization(scores: Mapping[str, Scores]) -> Iterator[str]:
         by_metric = gains(scores["personalized"], scores[model]) if model in scores else {}
         for name in metric_order(by_metric)[:1]:
             gain = by_metric[name]
-            yield f"The personalised model is {_judge(gain)} {phrase}: {label(name)} {gained(name, gain)}."
+            figure = f"the gain in {label(name)} is {gained(name, gain)}"
+            yield f"The personalised model is {_judge(gain)} {phrase}: {figure}."
 
 
 def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:

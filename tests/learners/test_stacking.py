@@ -1,5 +1,6 @@
 """A site's own boosted trees, the choice of its better model, and the stack with the federated one."""
 
+from dataclasses import replace
 from functools import cache
 
 import numpy as np
@@ -83,6 +84,13 @@ def test_the_stack_is_as_good_as_its_best_part(levels, differences):
     stacked, *parts = (loss(m.outputs(test.values), test) for m in (stack, stack.federated, own.additive, own.boosting))
     assert stacked < 1.03 * min(parts)
     assert (stacked < 0.9 * parts[0]) == bool(differences)
+
+
+@pytest.mark.parametrize(("levels", "factor"), [("", 1e9), ("ny", 100), ("abcdef", 100)])
+def test_a_federated_model_that_noise_has_ruined_does_not_ruin_the_stack(levels, factor):
+    own, usual, test = fit(levels, is_crossed=True)
+    _, stack = personalize_additive(replace(usual.federated, effects=factor * usual.federated.effects), own)
+    assert loss(stack.outputs(test.values), test) < 1.05 * loss(own.boosting.outputs(test.values), test)
 
 
 def test_trees_get_no_credit_for_recognising_persons():

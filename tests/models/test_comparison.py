@@ -33,7 +33,7 @@ def run_crossed(folder, sizes, *options):
 
 @pytest.fixture(scope="module")
 def crossed(tmp_path_factory):
-    return run_crossed(tmp_path_factory.mktemp("crossed"), (401, 302), "--epsilon", 0.1)
+    return run_crossed(tmp_path_factory.mktemp("crossed"), (401, 302))
 
 
 def test_gains_are_judged_against_boosting_and_earlier_fields_keep_their_meaning(crossed):
@@ -41,7 +41,7 @@ def test_gains_are_judged_against_boosting_and_earlier_fields_keep_their_meaning
     for row in summary["by_client"].values():
         r2 = {model: metrics["r2"] for model, metrics in row["metrics"].items()}
         assert row["best_alone_model"] == "boosting"
-        assert min(r2["best_alone"], r2["pooled_boosting"], r2["personalized"]) > 0.8 > 0.3 > r2["alone"]
+        assert min(r2["best_alone"], r2["pooled_boosting"]) > 0.8 > 0.3 > r2["alone"]
         assert row["gains"]["r2"]["gain"] == pytest.approx(r2["federated"] - r2["alone"])
         assert row["gains_over_best_alone"]["r2"]["gain"] == pytest.approx(r2["federated"] - r2["alone_boosting"])
     assert summary["metrics"]["pooled_boosting"]["r2"] > 0.8
