@@ -37,6 +37,9 @@ def find_event(levels: Sequence[str]) -> str | None:
             return event
         if _negates(other, event):
             return other if _NON_EVENTS.fullmatch(_simplify(event)) else event
+    cases = [level for level in levels if _simplify(level) in ("case", "cases", "dead", "death", "died", "deceased")]
+    if len(cases) == 1 and not all(_EVENTS.fullmatch(_simplify(level)) for level in levels):
+        return cases[0]
     controls = [level for level in levels if _simplify(level) in ("control", "controls", "censored", "healthy")]
     return next(level for level in levels if level not in controls) if len(controls) == 1 else None
 

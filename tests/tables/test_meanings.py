@@ -100,7 +100,16 @@ def test_the_orders_of_several_files_are_merged_unless_they_conflict():
 
 
 @pytest.mark.parametrize(
-    "pair", ["case/control", "Died/Survived", "abnormal/normal", "MI/no MI", "non-survivor/survivor", "AD/control"]
+    "pair",
+    [
+        "case/control",
+        "Died/Survived",
+        "abnormal/normal",
+        "MI/no MI",
+        "non-survivor/survivor",
+        "AD/control",
+        "died/home",
+    ],
 )
 def test_the_event_of_a_known_pair_is_found_in_either_order(pair):
     levels = pair.split("/")

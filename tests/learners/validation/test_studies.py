@@ -65,6 +65,7 @@ def test_a_column_and_a_score_give_scikit_learns_figures_in_every_output(frames,
 
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore:.*outside the learned range")
+@pytest.mark.filterwarnings("ignore:The predictions take the mean of the sites")
 @pytest.mark.parametrize("model", [("--model", "glm", "--site-effects"), ("--model", "trees")])
 def test_a_fitted_model_is_validated_as_it_predicts_with_a_warning_where_it_was_trained(frames, model):
     study("fitted", *model, files=("east.csv", "north.csv"))
