@@ -15,6 +15,7 @@
     │   ├── TooFewRows          a client has too few training rows to validate on a part of them
     │   ├── UnreadableInput     an image or text that cannot be embedded
     │   └── UnsupportedModel    a model for which the agreed privacy cannot be guaranteed
+    ├── UnusableInput           an estimator cannot use its data or its parameters; also a ValueError
     ├── TrainingPaused          training saved a checkpoint before its time ran out; the next invocation resumes it
     ├── RoundClosed             a round closed while a client trained for it; nothing is charged or stored
     ├── RunStopped              a local run needs a person to act; running it again resumes it
