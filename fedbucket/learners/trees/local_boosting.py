@@ -59,7 +59,8 @@ def fit_boosting(
     intercepts = np.array([_choose_intercept(table, observed[own]) for own in is_fitted])
     scores = np.repeat(intercepts[:, None, :], len(rows), axis=1)
     targets = rows.values[table.target][held[1]] if table.classes else observed[held[1], 0]
-    trees, best_scores, losses = [], scores[held], [measure_loss(scores[held], targets)[0]]
+    trees: list[tuple[list[Division], Floats]] = []
+    best_scores, losses = scores[held], [measure_loss(scores[held], targets)[0]]
     while len(trees) < effort.most_trees and not _has_stalled(losses, effort.patience):
         residuals, curvatures = _differentiate(table, scores, observed)
         sample = _draw_sample(table, is_fitted, residuals, curvatures, random)
@@ -154,7 +155,7 @@ def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[Division], F
     columns, leaves = np.full(shape, UNUSED, np.intp), np.zeros(shape, np.intp)
     sides, increments = np.zeros((*shape, words), np.uint64), np.zeros((*shape, 2, len(intercept)))
     for tree, (divisions, values) in enumerate(trees):
-        last_splits = {}
+        last_splits: dict[int, tuple[int, int]] = {}
         for split, (leaf, column, goes_right) in enumerate(divisions):
             padded = np.full(bins[column], goes_right[-2])
             padded[: len(goes_right) - 1], padded[-1] = goes_right[:-1], goes_right[-1]

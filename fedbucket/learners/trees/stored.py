@@ -5,7 +5,7 @@ import numpy as np
 from fedbucket.exchange.errors import InvalidTensorFile
 from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.exchange.settings import Category
-from fedbucket.learners.trees.forest import UNUSED, Forest, count_words
+from fedbucket.learners.trees.forest import UNUSED, Forest, Indices, count_words
 from fedbucket.learners.trees.model import BoostedTrees, count_bins
 from fedbucket.learners.trees.schedule import SPLITS
 from fedbucket.models.table_model import check_tensors
@@ -38,7 +38,11 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
         "target": (2,),
     }
     check_tensors(file, shapes, source)
-    limits = {"columns": (UNUSED, len(bins) - 1), "leaves": (0, np.arange(SPLITS)), "sides": (0, 2**53)}
+    limits: dict[str, tuple[int, int | Indices]] = {
+        "columns": (UNUSED, len(bins) - 1),
+        "leaves": (0, np.arange(SPLITS)),
+        "sides": (0, 2**53),
+    }
     for name, (low, high) in limits.items():
         if (state[name] < low).any() or (state[name] > high).any():
             raise InvalidTensorFile(f"{source} is damaged: the trees' {name!r} are out of range")
