@@ -4,7 +4,7 @@ A folder holds one `site-NAME.csv` per client and a `test.csv`, with the target 
 is scored on that. Without folders, the tables that scikit-learn ships are used. Figures are means over sites and runs.
 
 The federated models have the settings of `fedbucket new --from`. Their rounds run in memory, with Gaussian noise of the
-size that the parent would see. They train on four fifths of the rows, and a site's own models on all.
+size that the parent would see. The peers and the saved stack train on all rows, and the others on four fifths.
 """
 
 import json
@@ -70,15 +70,15 @@ def compare(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
     """Return what each model reaches on the sites' test rows."""
     settings, splits, tests = read_sites(folder, epsilon)
     table, sites = learner_of(settings).study.table, [join_columns(list(split)) for split in splits.values()]
-    own = [fit_own_models(table, rows, np.arange(len(rows)), is_final=True) for rows in sites]
+    own = [fit_own_models(table, split.training, np.arange(len(split.training))) for split in splits.values()]
+    final = [fit_own_models(table, rows, np.arange(len(rows)), is_final=True) for rows in sites]
     models: dict[str, list[list[Any]]] = {
         "better_local": [[each.better for each in own]],
         "curves_only": [simulate(keep_only_curves(settings), splits, seed) for seed in range(repeats)],
         "federated": [simulate(settings, splits, seed) for seed in range(repeats)],
     }
-    models["personalized"] = [
-        [stack for _, stack in map(personalize_additive, run, own)] for run in models["federated"]
-    ]
+    for name, local in (("personalized", own), ("saved", final)):
+        models[name] = [[stack for _, stack in map(personalize_additive, run, local)] for run in models["federated"]]
     outputs = {
         name: [[model.outputs(test.values) for model, test in zip(run, tests, strict=True)] for run in runs]
         for name, runs in models.items()
