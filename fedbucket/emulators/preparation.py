@@ -44,7 +44,7 @@ def prepare_run(
             model = pool.call("first_model", init.resolve() if init else None)
     for text in filter(None, [describe_learned_columns(settings), describe_noise_level(settings, model)]):
         note(text)
-    for notice in (*check_noise(settings, model), *list_launch_notices(settings)):
+    for notice in (*check_noise(settings, model), *list_launch_notices(settings, with_terms=settings.is_external)):
         note(notice.line)
     return federation, model
 

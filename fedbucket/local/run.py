@@ -105,7 +105,7 @@ def run_federation(
     progress = Progress(show, settings.total_rounds)
     for notice in folder.notices:
         progress.note(notice.line)
-    _print_launch_notes(settings, progress, has_started)
+    _print_launch_notes(settings, progress, has_started, charge_ledgers)
     is_variant = path != Path("runs", settings.name).resolve()
     if settings.guarantee is not None and is_variant and not has_started and not charge_ledgers:
         progress.note("this run has its own privacy ledgers: the ε of all runs on the same data adds up")
@@ -121,11 +121,11 @@ def run_federation(
         return run, summary
 
 
-def _print_launch_notes(settings: FederationSettings, progress: Progress, has_started: bool) -> None:
+def _print_launch_notes(settings: FederationSettings, progress: Progress, has_started: bool, is_charged: bool) -> None:
     learned = describe_learned_columns(settings)
     if learned:
         progress.note(learned)
-    for notice in list_launch_notices(settings):
+    for notice in list_launch_notices(settings, with_terms=is_charged):
         if notice.code == "unused-settings":  # also in a quiet or resumed run, because a change has had no effect
             log.warning("%s", notice.line)
         elif not has_started:

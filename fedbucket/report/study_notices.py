@@ -41,9 +41,14 @@ def add_study_notices(settings: FederationSettings, found: Sequence[Notice]) -> 
     return without_repeats([*found, *(notice for notice in _list_terms(settings) if notice.code not in stated)])
 
 
-def list_launch_notices(settings: FederationSettings) -> list[Notice]:
-    """Return what a local run prints before it starts: all that its result will not repeat."""
-    return [*list_setting_notices(settings), *forecast_study(settings).notices]
+def list_launch_notices(settings: FederationSettings, with_terms: bool) -> list[Notice]:
+    """Return what a local run prints before it starts.
+
+    Args:
+        with_terms: whether a person must see the terms before the result repeats them.
+    """
+    notices = list_study_notices(settings) if with_terms else forecast_study(settings).notices
+    return [*list_setting_notices(settings), *(notice for notice in notices if notice.severity != "danger")]
 
 
 def _list_terms(settings: FederationSettings, total: TotalEpsilon | None = None) -> list[Notice]:
