@@ -14,6 +14,7 @@ Answer = Literal["majority class", "mean"]
 
 _ERRORS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}
 _STUDENTS_T = (1.959964, 2.372271, 2.822499, 2.555850, 1.589534)  # coefficients of the powers of 1/degrees
+_EXACT_T = {1: 12.706205, 2: 4.302653, 3: 3.182446, 4: 2.776445, 5: 2.570582}  # where that series is too low
 _ROUNDING = 1e-9  # a relative width below this is rounding error
 _ERRORS_INSIDE = re.compile("loss|error|entropy|deviance|perplexity|rmse|rmsle")  # also of "logloss" and "BCELoss"
 
@@ -115,9 +116,11 @@ def _gain(model: Scores, over: Scores, metric: str) -> Gain:
 def students_t(degrees: int) -> float:
     """Return the 97.5th percentile of Student's t (Abramowitz and Stegun, 26.7.5).
 
-    It is accurate to 0.8 %, and avoids the slow import of SciPy.
+    It is accurate to 0.01 %, and avoids the slow import of SciPy.
     """
-    return 12.7062 if degrees == 1 else sum(term * (1 / degrees) ** power for power, term in enumerate(_STUDENTS_T))
+    if degrees in _EXACT_T:
+        return _EXACT_T[degrees]
+    return sum(term * (1 / degrees) ** power for power, term in enumerate(_STUDENTS_T))
 
 
 def average(scores: Sequence[Scores]) -> Scores:

@@ -153,11 +153,11 @@ def test_the_mean_is_put_as_the_loss_takes_it(tmp_path: Path, counts: torch.Tens
     assert found.metrics == pytest.approx({"mae": 2.0})
 
 
-@pytest.mark.parametrize("groups", [2, 3, 20, 60])
+@pytest.mark.parametrize("groups", [2, 3, 4, 5, 6, 7, 20, 60])
 def test_of_a_mean_the_interval_is_that_of_students_t(groups: int):
     values = np.random.default_rng(0).normal(size=groups)
     parts = tuple({"score": float(np.delete(values, out).mean())} for out in range(groups))
     none = Scores(rows=groups, metrics={"score": 0.0}, partial=({"score": 0.0},) * groups)
     gain = gains(Scores(rows=groups, metrics={"score": float(values.mean())}, partial=parts), none)["score"]
     expected = ttest_1samp(values, 0).confidence_interval(0.95)
-    assert (gain.low, gain.high) == pytest.approx((expected.low, expected.high), rel=0.02)
+    assert (gain.low, gain.high) == pytest.approx((expected.low, expected.high), abs=1e-4)
