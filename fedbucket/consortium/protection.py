@@ -6,6 +6,7 @@ from fedbucket.exchange.masking.numbers import noises
 from fedbucket.exchange.promise import can_cost_both_totals, epsilon_if_masks_fail
 from fedbucket.exchange.settings import FederationSettings, Guarantee
 from fedbucket.exchange.settings.model_entry import MODEL_EPSILON
+from fedbucket.exchange.settings.models import REGRESSIONS
 
 _UNITS = ("example", "person", "client")  # each protects all that the one before it does
 _ROUNDING = 1e-6  # relative: the ε if masks fail comes from a numerical inversion
@@ -54,12 +55,16 @@ def _has_site_effects(settings: FederationSettings) -> bool:
 def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> bool:
     """Return whether new site effects show what secure aggregation would hide.
 
-    Noised ones are part of the default models, which may follow a count or another report.
+    Noised ones are part of the default models, which may follow a count, another report or a study without noise.
+    A per-site regression has already shown each site's whole fit.
     """
     if not derived.secure_aggregation or not _has_site_effects(derived) or _has_site_effects(earlier):
         return False
-    follows_report = earlier.table is not None and earlier.table.entry.is_report
-    return not (follows_report and derived.guarantee is not None)
+    table = earlier.table
+    if table is not None and table.per_site and table.model in REGRESSIONS:
+        return False
+    allows_noised = earlier.guarantee is None or (table is not None and table.entry.is_report)
+    return not (allows_noised and derived.guarantee is not None)
 
 
 def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsilon: float) -> Iterator[str]:

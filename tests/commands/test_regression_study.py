@@ -54,6 +54,25 @@ def test_an_exact_regression_needs_all_sites_unless_the_user_chooses_otherwise(t
     assert (study(parties).round.quorum, study(parties, "next").round.quorum) == (quorum, 4)
 
 
+def test_start_gives_up_version_4_for_an_older_member_unless_it_is_set(tmp_path, monkeypatch):
+    parties = consortium(tmp_path, EXACT)
+
+    def start(name, options=""):
+        output = parties.parent(f"{FIRST} --name {name} --set table.glm.site_effects=auto {options}")
+        return output, study(parties, name).table.glm
+
+    assert start("current")[1].version == 4
+    with monkeypatch.context() as patch:
+        patch.setattr("fedbucket.exchange.heartbeats.__version__", "0.3.0")
+        parties.run("lyon", "client run client.toml --once")
+    output, glm = start("reduced")
+    assert (glm.version, len(glm.site_effects)) == (2, 4)
+    assert "inseparable from site, which lyon (0.3.0) cannot run" in output
+    output, glm = start("insisted", "--set table.glm.version=4 --yes")
+    assert glm.version == 4
+    assert "must upgrade first: lyon (0.3.0)" in output
+
+
 def test_site_effects_follow_the_roster_and_the_review_says_what_they_reveal(tmp_path):
     parties = consortium(tmp_path, PRIVATE)
     parties.parent(FIRST)
