@@ -39,7 +39,7 @@ def describe_methods(settings: FederationSettings) -> Iterator[str]:
     if table.per_site:
         yield (
             "We also fitted the model at each site alone, and pooled the estimates of the main input by the "
-            "random-effects method of DerSimonian and Laird, with a Hartung-Knapp interval."
+            "random-effects method of DerSimonian and Laird, with a modified Hartung-Knapp interval."
         )
 
 

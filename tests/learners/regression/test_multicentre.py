@@ -11,7 +11,9 @@ import statsmodels.api as sm
 import statsmodels.formula.api as smf
 from statsmodels.stats.meta_analysis import combine_effects
 
+from benchmarks.tables.random_effects import measure_coverage
 from fedbucket.consortium.preparation import FromFiles, prepare_study
+from fedbucket.consortium.protection import list_weakenings
 from fedbucket.consortium.study_plan import StudyRequest, plan_first_study
 from fedbucket.exchange.errors import RequestError
 from fedbucket.exchange.settings.releases import required_version
@@ -184,9 +186,24 @@ def test_per_site_estimates_and_their_summary_equal_statsmodels(family):
     np.testing.assert_allclose(found[["estimate", "standard_error"]][:3], expected, rtol=1e-5)
     pooled = combine_effects(expected[:, 0], expected[:, 1] ** 2, method_re="dl")
     assert (summary.estimate, summary.i_squared) == pytest.approx((pooled.mean_effect_re, pooled.i2), rel=1e-4)
+    assert (summary.low, summary.high) == pytest.approx(max(pooled.conf_int(use_t=True)[1::2], key=np.ptp), rel=1e-4)
     (forest,) = (table for table in result.list_tables() if table.name == "by-site")
     assert forest.rows[4].cells[0] == "not fitted: constant or collinear"
     assert "whole fit" in read_notices(prepared, "per-site")
+
+
+def test_the_random_effects_interval_covers_the_mean_effect_of_sites_that_differ():
+    assert 0.93 < measure_coverage("equal", sites=5, tau=0.5, studies=1000) < 0.98
+
+
+@pytest.mark.parametrize(
+    ("was_per_site", "is_private", "is_weaker"),
+    [(True, True, False), (True, False, False), (False, True, False), (False, False, True)],
+)
+def test_site_effects_are_not_weaker_than_an_exact_study_that_revealed_more(was_per_site, is_private, is_weaker):
+    earlier = prepare(simulate(100), **SURVIVAL, private=False, per_site=was_per_site)
+    later = prepare(simulate(100), **GLM, private=is_private, site_effects=True)
+    assert bool(list_weakenings(earlier.settings, later.settings)) == is_weaker
 
 
 def test_separation_costs_a_site_its_estimate_only_if_it_is_in_the_main_input():
@@ -210,6 +227,14 @@ def test_a_per_site_study_runs_verifies_names_who_contributed_and_obeys_min_rows
     client = Path("study/clients/a.toml")
     client.write_text(f"min_rows = 101\n{client.read_text()}")
     assert "min_rows = 101 is not met" in run("check", client, "--federation", "study/federation.toml").output
+
+
+def test_the_report_of_an_exact_study_has_one_notice_of_no_privacy():
+    prepare(simulate(100).query("site != 'c'"), **GLM, private=False).trial.write()
+    run("run", "study/federation.toml", "--out", "exact")
+    page = Path("exact/report.html").read_text()
+    assert page.count('<li class="exact">') == 1
+    assert '<li class="exact">This study has no differential privacy. The coordinator can reconstruct' in page
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,58 @@
+"""How often the random-effects interval of a per-site regression contains the mean of the sites' true effects.
+
+    python -m benchmarks.tables.random_effects --studies 4000 [--json OUT]
+
+Each site treats half of its rows, and its true log odds ratio is normal around that of 0.6. A logistic regression on
+the treatment alone has a closed form, which stands in for the site's fit. As in a study, a separated site is left out.
+"""
+
+from itertools import product
+from pathlib import Path
+
+import click
+import numpy as np
+from scipy.special import expit, logit
+
+from benchmarks.printing import publish
+from fedbucket.results.intervals import Estimate, around
+from fedbucket.results.pooling import pool
+
+_MEAN_EFFECT = np.log(0.6)
+_SITES = (2, 3, 5, 10, 20)
+_TAUS = (0.0, 0.2, 0.5)
+# The rows of the first site, those of each other site, and the risk without treatment.
+DESIGNS = {"equal": (500, 500, 0.3), "one large": (5000, 200, 0.3), "few events": (200, 200, 0.05)}
+
+
+def draw_estimates(design: str, sites: int, tau: float, generator: np.random.Generator) -> list[Estimate]:
+    """Return the log odds ratio of each site that can be fitted. `tau` is the standard deviation of the true ones."""
+    first, other, risk = DESIGNS[design]
+    arm = np.array([first] + [other] * (sites - 1)) // 2
+    treated = generator.binomial(arm, expit(logit(risk) + generator.normal(_MEAN_EFFECT, tau, sites)))
+    untreated = generator.binomial(arm, risk)
+    tables = np.column_stack([treated, arm - treated, untreated, arm - untreated])
+    return [around(np.log(cells) @ [1, -1, -1, 1], np.sqrt((1 / cells).sum())) for cells in tables if cells.all()]
+
+
+def measure_coverage(design: str, sites: int, tau: float, studies: int) -> float:
+    """Return the coverage among the studies that have a summary."""
+    generator = np.random.default_rng(0)
+    summaries = (pool(draw_estimates(design, sites, tau, generator), "identity") for _ in range(studies))
+    intervals = [summary.mean.ends for summary in summaries if summary is not None]
+    return float(np.mean([low <= _MEAN_EFFECT <= high for low, high in intervals]))
+
+
+@click.command()
+@click.option("--studies", default=4000, show_default=True, help="Per design, τ and number of sites.")
+@click.option("--json", "out", type=click.Path(path_type=Path))
+def main(studies: int, out: Path | None) -> None:
+    """Print the coverage by design, τ and number of sites."""
+    lines = []
+    for design, tau in product(DESIGNS, _TAUS):
+        cells = {str(sites): round(measure_coverage(design, sites, tau, studies), 2) for sites in _SITES}
+        lines.append({"design": design, "τ": tau, **cells})
+    publish(lines, out)
+
+
+if __name__ == "__main__":
+    main()
