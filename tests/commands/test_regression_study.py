@@ -81,7 +81,7 @@ def test_site_effects_follow_the_roster_and_the_review_says_what_they_reveal(tmp
     parties.parent(f"{derived} --allow-weaker")
     assert study(parties, "sites").table.glm.site_effects == ("lyon", "basel", "genoa", "porto")
     review = parties.run("basel", f"approve client.toml sites --yes --fingerprint {parties.members.fingerprint}")
-    assert "reveals each site's size, outcome rate and input means" in review
+    assert "each site's size, outcome rate and input means visible, with noise" in review
     parties.parent("start --from sites --name fewer --without lyon --allow-weaker")
     assert sorted(study(parties, "fewer").table.glm.site_effects) == ["basel", "genoa", "porto"]
 
