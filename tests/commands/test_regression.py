@@ -105,7 +105,7 @@ def test_site_effects_remove_the_confounding_by_site(cli, privacy):
     treated = np.repeat([1, 0, 1, 0], [600, 2400, 2400, 600])
     site = np.repeat([0, 1], 3000)
     frame = pd.DataFrame({"site": site, "treated": treated, "y": (np.arange(6000) % 10 < 1 + 3 * site) * 1})
-    assert "reveals each site's size" in new(cli, frame, "--model", "glm", "--target", "y", *privacy)
+    assert "each site's size" in new(cli, frame, "--model", "glm", "--target", "y", *privacy)
     results = json.loads(cli(*RUN, "--json"))["regression"]
     ratios = {each["term"]: each["ratio"] for each in results["coefficients"]}
     assert 1 / 1.7 < ratios["treated: 1"] < 1.7, "unadjusted, it is 2.7"

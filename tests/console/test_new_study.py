@@ -125,7 +125,7 @@ def test_the_preview_forecasts_withheld_intervals_and_shows_the_members_review(c
     page = text(check(coordinator, **ODDS, event_rate="2", site_effects="yes"))
     assert re.search(r"Intervals are likely to be withheld.* 2 %", page)
     assert page.count("likely to be withheld") == 1
-    assert "reveals each site's size" in page
+    assert "Site effects make each site's size" in page
     assert "Leaves us Sums with noise" in page
 
 
