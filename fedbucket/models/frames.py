@@ -61,7 +61,10 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
     if not hasattr(frame, "keys") and hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema"):
         import pyarrow
 
-        frame = pyarrow.table(frame).to_pydict()
+        whole = pyarrow.table(frame)
+        frame = dict(zip(whole.column_names, whole.columns, strict=True))
+    elif hasattr(frame, "reset_index") and hasattr(frame, "columns"):  # a named index counts as a column
+        frame = frame.reset_index([name for name in frame.index.names if name in table.inputs and name not in frame])
     if not hasattr(frame, "keys"):
         raise TaskError(f"expected a data frame or a dict of columns, got {type(frame).__name__}")
     labels = list(frame.keys())
@@ -75,7 +78,21 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
         name for name, values in columns.items() if isinstance(values, str) or not hasattr(values, "__len__")
     ]:
         raise TaskError(f"expected a sequence of values for {single[0]!r}, got a single value: put it in a list")
-    return {name: getattr(values, "array", values) for name, values in columns.items()}  # without a Series' index
+    return {name: _list_values(values) for name, values in columns.items()}
+
+
+def _list_values(values: Any) -> Any:
+    """Return a column as a sequence of plain values, without a Series' index."""
+    values = getattr(values, "array", values)
+    is_stream = hasattr(values, "__arrow_c_stream__")
+    if not is_stream and not hasattr(getattr(values, "dtype", None), "pyarrow_dtype"):
+        return values
+    import pyarrow
+
+    column = pyarrow.chunked_array(values) if is_stream else pyarrow.array(values)
+    if pyarrow.types.is_float32(column.type):  # as in a study's files, 1.3 stays 1.3 and does not become 1.29999995
+        column = column.cast(pyarrow.string()).cast(pyarrow.float64())
+    return column.to_pylist()
 
 
 def _cells(column: Numeric | Category | Date | None, values: Any) -> list[str]:
@@ -94,6 +111,8 @@ def _is_number(value: Any) -> bool:
 
 
 def _text(value: Any, date_format: str | None) -> str:
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
     if isinstance(value, np.datetime64):
         value = value.astype("datetime64[us]").item()
     if not isinstance(value, date):

@@ -2,7 +2,7 @@
 
 import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
@@ -246,10 +246,17 @@ class TableModel:
         outputs = [self.score_block(block, check) for block in frame_blocks(self.table, frame)]
         if not allow_out_of_range:
             check.refuse_mismatch("the data frame", "allow_out_of_range=True")
-        notes = [*check.list_notes(), *(str(notice) for notice in self.notices if notice.code == "mean-intercept")]
+        notes = [*check.list_notes(), *list_site_warnings(self, "at_site")]
         if notes:
             warnings.warn("\n".join(notes), stacklevel=3)
         return np.concatenate([np.empty((0, len(self.classes) or 1)), *outputs])
+
+
+def list_site_warnings(model: TableModel, how: str) -> list[str]:
+    """Return the warnings that it predicts for the average site, for a caller who chooses a site with `how`."""
+    notices = [notice for notice in model.notices if notice.code == "mean-intercept"]
+    remedy = f"Choose a site with {how}."
+    return [str(replace(each, remedy=remedy) if "--client" in each.remedy else each) for each in notices]
 
 
 def check_tensors(file: TableModelFile, shapes: Mapping[str, tuple[int, ...] | None], source: str) -> None:

@@ -2,6 +2,7 @@
 
 import sys
 from collections import Counter
+from datetime import datetime, time
 from typing import Any
 
 import pyarrow as pa
@@ -48,7 +49,7 @@ def _convert_pandas(frame: Any, argument: str) -> Any:
 
 def _make_convertible(column: Any) -> Any:
     if column.dtype.name == "category":  # Parquet keeps the order of levels only for strings
-        return column.cat.rename_categories(str)
+        return column.cat.rename_categories(_name_level)
     if hasattr(column, "sparse"):
         return column.sparse.to_dense()
     try:
@@ -64,8 +65,19 @@ def _make_storable(column: Any) -> Any:
     kind = column.type
     if pa.types.is_dictionary(kind):
         whole = column.combine_chunks()
-        levels = whole.dictionary.cast(pa.string())
+        levels = pa.array([_name_level(level) for level in whole.dictionary.to_pylist()], pa.string())
         return pa.DictionaryArray.from_arrays(whole.indices.cast(pa.int32()), levels, ordered=kind.ordered)
+    if pa.types.is_time(kind):
+        return pa.array([typed_text(value) for value in column.to_pylist()], pa.string())
     if pa.types.is_binary_view(kind):
         return column.cast(pa.binary())
     return column.cast(pa.string()) if pa.types.is_string_view(kind) else column
+
+
+def _name_level(level: Any) -> str:
+    """Return a category's level as a model spells it when it scores a frame."""
+    if isinstance(level, bytes):
+        return level.decode(errors="replace")
+    if isinstance(level, datetime) and level.time() == time():
+        return str(level.date())
+    return "" if level is None else str(level)
