@@ -83,7 +83,7 @@ def _leads_with_own_rows(run: Run) -> bool:
     return is_complete and is_own and sum(client.rows for client in run.by_client) >= (run.test_examples or 0)
 
 
-def _average_sites(run: Run, name: str) -> dict[str, float]:
+def average_sites(run: Run, name: str) -> dict[str, float]:
     """Return each model's metric at the sites, weighted by their rows."""
     clients = [client for client in run.by_client if name in client.results]
     values = [client.results[name].values for client in clients]
@@ -93,7 +93,7 @@ def _average_sites(run: Run, name: str) -> dict[str, float]:
 
 
 def _answer_for_own_rows(run: Run, name: str) -> Answer:
-    gains, means = gains_of(run.by_client, name), _average_sites(run, name)
+    gains, means = gains_of(run.by_client, name), average_sites(run, name)
     better = sum(gain.gain > 0 for gain in gains.values())
     after = (
         f" with the federated model: its mean {label(name)} was {metric(name, means['federated'])}, against "
@@ -128,7 +128,7 @@ def _count_clear_gains(run: Run, name: str) -> Iterator[str]:
 
 
 def _tabulate_means(run: Run, name: str) -> Table:
-    results = {sentence(_OWN_ROWS): Result(name, _average_sites(run, name), {})}
+    results = {sentence(_OWN_ROWS): Result(name, average_sites(run, name), {})}
     if name in run.results:
         results[f"A common set of {_describe_test_set(run)}"] = run.results[name]
     models = _list_models(results.values(), MODEL_ORDER[:-1])
@@ -154,7 +154,7 @@ def _answer(run: Run) -> Answer | None:
         name, result = next(iter(run.results.items()))
         return _compare(f"On {_describe_test_set(run)}", name, result.values, run)
     if names := _list_client_metrics(run):
-        return _compare(f"On average over {_OWN_ROWS}", names[0], _average_sites(run, names[0]), run)
+        return _compare(f"On average over {_OWN_ROWS}", names[0], average_sites(run, names[0]), run)
     shared = next((each.shared_mean for each in reversed(run.rounds) if each.shared_mean), None)
     if shared:
         name = metric_order(shared)[0]

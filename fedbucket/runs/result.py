@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import cached_property
 
 from fedbucket.extras import own_errors
+from fedbucket.report.baselines import average_sites
 from fedbucket.report.ending import explain_no_answer
 from fedbucket.report.recorded import Recorded
 from fedbucket.report.text import describe_answer, describe_table, one_line
@@ -54,6 +55,8 @@ class Result:
             run.result.tables["survival"].frame()
         """
         plotted = [_tabulate_marks(table) for table in self._found.list_tables(with_details=True) if table.is_forest]
+        taken = {table.name for table in self._found.data}  # these may be on another scale, such as log odds
+        plotted = [table._replace(name=f"{table.name}-plot") if table.name in taken else table for table in plotted]
         tables = [self.estimates, *plotted, *self._found.data, *_tabulate_comparison(self._recorded)]
         return {table.name: table for table in tables}
 
@@ -82,7 +85,7 @@ def _describe_privacy(recorded: Recorded) -> str:
 
 
 def _tabulate_marks(table: Table) -> DataTable:
-    """Return the numbers of a forest plot, on the scale that it shows."""
+    """Return the numbers of a forest plot, on the scale that it shows, with the caption that says what they are."""
     rows, heading = [], ""
     for row in table.rows:
         if not row.cells:
@@ -90,14 +93,24 @@ def _tabulate_marks(table: Table) -> DataTable:
             continue
         term = row.full_label or (f"{heading}, {row.label}" if row.is_indented else row.label)
         rows.append((term, row.mark.value, row.mark.low, row.mark.high) if row.mark else (term, None, None, None))
-    return DataTable(table.name, ESTIMATE_COLUMNS[:4], rows)
+    about = (table.caption, table.head[table.plotted + 1])
+    return DataTable(table.name, (*ESTIMATE_COLUMNS[:4], "caption", "measure"), [(*row, *about) for row in rows])
 
 
 def _tabulate_comparison(recorded: Recorded) -> Iterator[DataTable]:
-    """Yield what each model reaches on each site's held-out rows, and on a common test set."""
+    """Yield what each model reaches on each site's held-out rows, on a common test set, and on average."""
     rows, run = [], recorded.run
-    for site, results in [("(test set)", run.results), *((each.client, each.results) for each in run.by_client)]:
+    sites = [(each.client, each.rows, each.results) for each in run.by_client]
+    for site, size, results in [("(test set)", run.test_examples, run.results), *sites]:
         for metric, result in results.items():
-            rows += [(site, metric, model, value) for model, value in result.values.items()]
+            gains = {model: (each.gain, each.low, each.high) for model, each in result.gains.items()}
+            for model, value in result.values.items():
+                rows.append((site, metric, model, value, size, *gains.get(model, (None, None, None))))
     if rows:
-        yield DataTable("comparison", ("site", "metric", "model", "value"), rows)
+        yield DataTable(
+            "comparison", ("site", "metric", "model", "value", "rows", "gain", "gain_low", "gain_high"), rows
+        )
+    metrics = dict.fromkeys(metric for each in run.by_client for metric in each.results)
+    if metrics:
+        means = [(metric, *each) for metric in metrics for each in average_sites(run, metric).items()]
+        yield DataTable("means", ("metric", "model", "value"), means)
