@@ -134,7 +134,11 @@ def _divide(data: OneTable, person: str | None) -> TrialSites:
 
 def _name_sites(tables: Mapping[str, TableSource], rows_without_site: int = 0) -> TrialSites:
     _refuse_repeats([table for table in tables.values() if not isinstance(table, HeldTable)])
-    ids = dict(zip(tables, _make_unique([make_id(name) for name in tables]), strict=True))
+    wanted = [make_id(name) for name in tables]
+    # An id that several names suggest, as "A+" and "A-" do, would make `at_site` take one site for another.
+    ids = dict(
+        zip(tables, _make_unique([each if wanted.count(each) == 1 else "" for each in wanted], wanted), strict=True)
+    )
     return TrialSites({ids[name]: table for name, table in tables.items()}, ids, rows_without_site)
 
 
@@ -150,12 +154,13 @@ def _name_files(files: Sequence[Path | str]) -> dict[str, Path | str]:
     return dict(zip(_make_unique(wanted), files, strict=True))
 
 
-def _make_unique(wanted: Sequence[str]) -> list[str]:
-    """Return the ids, with a numbered one for each that is empty or taken."""
+def _make_unique(wanted: Sequence[str], reserved: Sequence[str] = ()) -> list[str]:
+    """Return the ids, with a numbered one for each that is empty or taken. No numbered one is in `reserved`."""
     ids: list[str] = []
     for number, client in enumerate(wanted, start=1):
         while not client or client in ids:
             client, number = f"site-{number}", number + len(wanted)
+            client = "" if client in reserved else client
         ids.append(client)
     return ids
 

@@ -2,6 +2,7 @@
 
 import csv
 import io
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,6 +23,7 @@ from fedbucket.tables.sources import Source, detect_kind, list_shards, read_name
 from fedbucket.wording import make_id, some
 
 MOST_SITES = 100
+_DOTTED_CODE = re.compile(r"\d+\.0*[1-9]\d*")  # 1.1 and 1.10 may be two sites, unlike 1 and 1.0
 _MICROSECONDS_PER_DAY = 86_400e6
 _CELL_FORMAT = {"decimal", "thousands", "date_format", "missing", "columns"}  # what still holds for a rewritten file
 
@@ -50,7 +52,11 @@ def divide_by_column(whole: Sites, column: str) -> Division:
     texts, indices = _read_column(whole.sources[0], column).distinct()
     spellings: dict[str, str] = {}
     for text in filter(level_key, texts):
-        spellings.setdefault(level_key(text), tidy_text(text))
+        name = tidy_text(text)
+        first = spellings.setdefault(level_key(text), name)
+        if first != name and _DOTTED_CODE.fullmatch(name):
+            problem = f"{first!r} and {name!r} in {column!r} are the same number: spell them alike, or add a letter"
+            raise RequestError("site", problem)
     if not 2 <= len(spellings) <= MOST_SITES:
         remedy = "group them, or name another column" if len(spellings) > 1 else "deal the rows out at random"
         problem = f"expected 2 to {MOST_SITES} sites in {column!r}, got {len(spellings):,}: {remedy}"

@@ -81,3 +81,15 @@ def test_several_files_cannot_be_divided(frame):
     frame.to_csv("a.csv")
     assert "one table" in run("new", "s", "--from", "a.csv", "a.csv", "--sites", "3").output
     assert not Path("s").exists()
+
+
+def test_no_site_gets_the_id_that_the_name_of_another_suggests(frame):
+    frame["hospital"] = ["A+", "A-", "Site 1"] * 300
+    new(frame, "--site-column", "hospital", "--target", "died")
+    names = {site: rows.hospital[0] for site, rows in read_sites().items()}
+    assert names == {"site-1": "Site 1", "site-2": "A-", "site-4": "A+"}
+
+
+def test_site_codes_that_are_equal_as_numbers_are_not_merged(frame):
+    frame.assign(hospital=["1.1", "1.2", "1.10"] * 300).to_csv("all.csv", index=False)
+    assert "same number" in " ".join(run("new", "s", "--from", "all.csv", "--site-column", "hospital").output.split())
