@@ -1,8 +1,7 @@
 """Federated table models as estimators of scikit-learn."""
 
 import re
-import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal, Self
 
 import numpy as np
@@ -17,10 +16,15 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from fedbucket.exchange.errors import SettingsError, TaskError, UnusableInput
 from fedbucket.exchange.notices import Notice
 from fedbucket.interactive.creation import new
-from fedbucket.interactive.study import StudyWarning, warn_of
-from fedbucket.models.table_model import TableModel
+from fedbucket.interactive.study import warn_caller, warn_of
+from fedbucket.models.frames import frame_blocks
+from fedbucket.models.input_check import InputCheck
+from fedbucket.models.table_model import TableModel, list_site_warnings
 from fedbucket.runs.result import Result
 from fedbucket.tables.normalising import level_key
+from fedbucket.wording import count, make_id, some
+
+_OWN_ARGUMENTS = {"epsilon", "privacy", "model", "task", "target", "site", "sites"}
 
 
 class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
@@ -37,12 +41,14 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         model: str | None = None,
         n_sites: int | None = None,
         options: Mapping[str, Any] | None = None,
+        allow_out_of_range: bool = False,
     ) -> None:
         self.epsilon = epsilon
         self.privacy = privacy
         self.model = model
         self.n_sites = n_sites
         self.options = options
+        self.allow_out_of_range = allow_out_of_range
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
@@ -56,6 +62,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         frame = self._read_inputs(X, reset=True)
         check_consistent_length(frame, y, sites, persons)
         inputs, arguments = list(frame.columns), dict(self.options or {})
+        for name in sorted(arguments.keys() & _OWN_ARGUMENTS):
+            raise UnusableInput(f"options: leave out {name!r}, which the estimator and fit have their own way to set")
         for role, values in {"target": y, "site": sites, "person": persons}.items():
             if values is not None:
                 arguments[role] = _add_column(frame, role, values)
@@ -66,7 +74,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             self.model_, self.result_, self.sites_ = run.model(), run.result, study.sites
             self.model_.require_fitted("the model")
         except (SettingsError, TaskError) as error:
-            raise UnusableInput(f"{error} (X has n_samples={len(frame)}, n_features={len(inputs)})") from error
+            problem = str(error).replace("bounds=", 'options={"bounds": (low, high)}')
+            raise UnusableInput(f"{problem} (X has n_samples={len(frame)}, n_features={len(inputs)})") from error
         unused = {name: reason for name, reason in study.unused.items() if name in inputs}
         warn_of(Notice("doubtful-column", f"{name!r} is left out: it {reason}.") for name, reason in unused.items())
 
@@ -88,23 +97,45 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         """Return the probabilities of the model's classes, or its values as one column."""
         check_is_fitted(self)
         frame = self._read_inputs(X, reset=False)
-        if sites is None:
-            return _score(self.model_, frame)
-        check_consistent_length(frame, sites)
-        ids = {level_key(name): client for name, client in self.sites_.items()}
-        names = np.asarray(sites, object).astype(str)
+        check = InputCheck(self.model_.table, self.model_.ranges)  # of all rows: one site may be unlike the others
         outputs = np.empty((len(frame), len(self.model_.classes) or 1))
-        for name in np.unique(names):
-            model = self.model_.at_site(ids.get(level_key(name), str(name)))
-            outputs[names == name] = _score(model, frame[names == name])
+        for model, rows in self._choose_models(sites, len(frame)):
+            blocks = [model.score_block(block, check) for block in frame_blocks(model.table, frame[rows])]
+            outputs[rows] = np.concatenate([outputs[:0], *blocks])
+        if not self.allow_out_of_range:
+            check.refuse_mismatch("X", "set_params(allow_out_of_range=True)")
+        notes = check.list_notes() + (list_site_warnings(self.model_, "sites=") if sites is None else [])
+        if notes:
+            warn_caller(UserWarning("\n".join(notes)))
         return outputs
+
+    def _choose_models(self, sites: Any, rows: int) -> Iterator[tuple[TableModel, NDArray[np.bool_]]]:
+        """Yield each site's model with its rows, and warn of the sites that the model does not know."""
+        if sites is None:
+            yield self.model_, np.ones(rows, bool)
+            return
+        given = np.asarray(sites, object).astype(str)
+        if given.ndim and given.size != rows:
+            raise UnusableInput(f"sites: expected one name, or one for each of {count(rows, 'row')}, got {given.size}")
+        names, unknown = np.broadcast_to(given.ravel(), rows), []
+        ids = {level_key(name): client for name, client in self.sites_.items()}
+        for name in np.unique(names).tolist():
+            key = level_key(name)
+            spellings = (each for each in (name, make_id(name), make_id(key)) if each in self.model_.sites)
+            client = ids.get(key) or next(spellings, name)
+            if self.model_.sites and client not in self.model_.sites:
+                unknown.append(repr(name))
+            yield self.model_.at_site(client), names == name
+        if unknown:
+            sentence = f"The model has no effect for the site {some(unknown, 10)}, and predicts for the average one."
+            warn_of([Notice("mean-intercept", sentence, remedy="Check the spelling, or validate it there first.")])
 
     @classmethod
     def _wrap(cls, model: TableModel) -> Self:
         model.require_fitted("the model")
         estimator = cls()
         estimator.model_, estimator.result_, estimator.sites_ = model, None, {}
-        warn_of(model.notices)
+        warn_of(notice for notice in model.notices if notice.code != "mean-intercept")  # predictions say that
         return estimator
 
 
@@ -118,6 +149,7 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         epsilon, privacy, model: as in `fedbucket.new`.
         n_sites: deal the rows out to so many sites at random, instead of taking `sites` in `fit`.
         options: further arguments of `fedbucket.new`.
+        allow_out_of_range: predict even if most values of a column lie outside the learned range.
 
     Attributes:
         classes_: the labels, of the type that was given.
@@ -176,7 +208,7 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         rare = np.delete(classes, self._class_places).tolist()
         if rare:
             sentence = f"The classes {rare} are left out, and get the probability 0: too few persons have them."
-            warnings.warn(StudyWarning(Notice("rows-left-out", sentence)), stacklevel=3)
+            warn_of([Notice("rows-left-out", sentence)])
 
 
 class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[misc]
@@ -219,10 +251,6 @@ def _add_column(frame: pd.DataFrame, role: str, values: Any) -> str:
         name = f"row {name}"
     frame[name] = np.asarray(values).reshape(len(frame))
     return name
-
-
-def _score(model: TableModel, frame: pd.DataFrame) -> NDArray[np.float64]:
-    return model.predict_proba(frame) if model.classes else model.predict(frame)[:, np.newaxis]
 
 
 def _name_classes(classes: NDArray[Any]) -> list[str]:

@@ -1,6 +1,8 @@
 """`Study`, which `fedbucket.new` returns."""
 
+import inspect
 import io
+import re
 import sys
 import time
 import warnings
@@ -19,11 +21,13 @@ from fedbucket.extras import own_errors, require_extra
 from fedbucket.files import private_scratch
 from fedbucket.interactive.arguments import naming_arguments, reword_flags
 from fedbucket.learners.proposals.request import ModelRequest
+from fedbucket.report.study_notices import list_launch_notices
 from fedbucket.report.text import one_line
 from fedbucket.runs.folder import read_folder
 from fedbucket.runs.run import Run, require_learning
 
 _SILENT_SECONDS = 3  # a shorter run shows no progress
+_LIBRARIES = ("fedbucket", "sklearn", "joblib")
 
 
 class StudyWarning(UserWarning):
@@ -35,10 +39,18 @@ class StudyWarning(UserWarning):
 
 
 def warn_of(notices: Iterable[Notice]) -> None:
-    """Issue each notice that is more than a note, at the line that called the caller."""
+    """Issue each notice that is more than a note, at the line that called the package."""
     for notice in notices:
         if notice.severity != "note":
-            warnings.warn(StudyWarning(notice), stacklevel=3)
+            warn_caller(StudyWarning(notice))
+
+
+def warn_caller(warning: Warning) -> None:
+    """Warn at the user's own line. Python shows a text once per line, so a line of ours would hide later ones."""
+    frame, level = inspect.currentframe(), 1
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARIES:
+        frame, level = frame.f_back, level + 1
+    warnings.warn(warning, stacklevel=level)
 
 
 class Study:
@@ -58,9 +70,19 @@ class Study:
         assert prepared.trial is not None, "tables give a trial"
         self._trial, self._request, self._precision = prepared.trial, request, prepared.precision
         self.settings = prepared.settings
-        self.notices = tuple(notice.reworded(reword_flags) for notice in prepared.notices)
+        self.notices = tuple(self._adapt(notice) for notice in prepared.notices)
         self.sites = dict(prepared.trial.sites.ids)
         self.unused = dict(prepared.trial.proposal.ignored)
+
+    def _adapt(self, notice: Notice) -> Notice:
+        """Return a notice without flags, and without the files that stand for a data frame."""
+        notice, files = notice.reworded(reword_flags), self._trial.sites.held_rows
+        if not files:
+            return notice
+        if notice.code == "no-usable-rows":
+            return replace(notice, remedy="Check the inclusion criteria, and its missing values.")
+        file_name = re.compile(rf"(?<![\w'-])({'|'.join(map(re.escape, files))})\b")
+        return notice.reworded(lambda text: file_name.sub(lambda found: Path(found[0]).stem, text))
 
     def __repr__(self) -> str:
         headline, *notes = self._request.describe(self.settings)
@@ -98,7 +120,13 @@ class Study:
             folder = scratch / self.settings.name
             replace(self._trial, folder=folder).write()
             file = folder / "federation.toml"
-            require_extra(read_folder(file, changes).kind.run_extra)
+            changed = read_folder(file, changes)
+            require_extra(changed.kind.run_extra)
+            if changes:  # progress starts too late to show what they entail
+                before, after = (
+                    list_launch_notices(each, with_terms=False) for each in (self.settings, changed.settings)
+                )
+                warn_of(self._adapt(notice) for notice in after if notice not in before)
             run_federation(file, place, show=show, baselines=baselines, simulate=out is None, changes=changes)
             run = Run(str(place.resolve()), reword=reword_flags)
             require_learning(run)

@@ -13,6 +13,7 @@ from sklearn.utils.estimator_checks import estimator_checks_generator
 
 import fedbucket
 from fedbucket import FederatedClassifier, FederatedRegressor
+from fedbucket.exchange.errors import TaskError
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::UserWarning")]
 INPUTS = ["age", "treated"]
@@ -70,3 +71,29 @@ def test_a_model_file_is_wrapped_for_scorers(frame):
     assert get_scorer("roc_auc")(wrapped, frame, frame.died) > 0.8
     age, treated = permutation_importance(wrapped, frame[INPUTS], frame.died, random_state=0).importances_mean
     assert age > treated
+
+
+def test_an_epsilon_among_the_options_is_not_silently_replaced(frame):
+    with pytest.raises(ValueError, match="leave out 'epsilon'"):
+        FederatedClassifier(n_sites=2, options={"epsilon": 0.5}).fit(frame[INPUTS], frame.died)
+
+
+def test_predictions_take_sites_in_any_form_and_warn_in_the_terms_of_the_caller(frame):
+    inputs = frame[INPUTS]
+    with pytest.warns(fedbucket.StudyWarning) as caught:
+        model = FederatedClassifier(privacy=False, model="glm").fit(inputs, frame.died, sites=frame.hospital)
+    assert {each.filename for each in caught} == {__file__}
+    assert model.predict_proba(inputs, "Zürich") == pytest.approx(model.model_.at_site("zurich").predict_proba(inputs))
+    assert (model.predict(inputs, frame[["hospital"]]) == model.predict(inputs, frame.hospital)).all()
+    with pytest.warns(UserWarning, match="Choose a site with sites="):
+        model.predict(inputs)
+    with pytest.warns(UserWarning, match="Choose a site with at_site"):
+        model.model_.predict(inputs)
+    with pytest.warns(UserWarning, match="no effect for the site 'Mars'"):
+        model.predict(inputs, "Mars")
+
+    with pytest.warns(UserWarning, match="of 900 values outside"):
+        model.predict(inputs.assign(age=frame.age.where(frame.hospital != "Zürich", 900)), frame.hospital)
+    with pytest.raises(TaskError, match="set_params"):
+        model.predict(inputs.assign(age=900))
+    assert model.set_params(allow_out_of_range=True).predict(inputs.assign(age=900)).all()

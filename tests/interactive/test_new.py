@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import warnings
+from datetime import time
 from pathlib import Path
 
 import docx
@@ -199,3 +200,56 @@ def test_only_a_long_run_shows_progress():
 def test_importing_the_package_imports_no_library():
     code = "import sys, fedbucket; print({'numpy', 'pandas', 'pydantic', 'sklearn'} & set(sys.modules))"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "set()"
+
+
+def test_a_model_scores_typed_columns_as_it_was_fitted_on_them(frame):
+    bits = np.random.default_rng(0).integers(2, size=(4, 900))
+    typed = frame[["hospital"]].assign(
+        dose=np.float32([0.1, 0.3])[bits[0]],
+        code=np.array([b"a", b"b"], object)[bits[1]],
+        shift=np.array([time(6), time(18)])[bits[2]],
+        wave=pd.Categorical(pd.to_datetime(["2020-01-01", "2021-01-01"])[bits[3]]),
+        score=bits.sum(axis=0) + frame.age / 1e4,
+    )
+    study = fedbucket.new(typed, site="hospital", target="score", model="glm", site_effects=False, privacy=False)
+    model, backed = study.run().model(), typed.astype({"dose": "float32[pyarrow]"})
+    for form in (
+        typed,
+        typed.set_index("code"),
+        backed,
+        pa.table(typed),
+        pl.from_pandas(typed.astype({"wave": "M8[s]"})),
+    ):
+        assert model.predict(form) == pytest.approx(typed.score.to_numpy(), abs=0.01)
+
+
+def test_a_plot_keeps_its_table_beside_an_export_of_the_same_name(frame):
+    tables = fedbucket.new(frame, model="glm", main_input="treated", per_site=True, **EXACT).run().result.tables
+    plotted = tables["by-site-plot"].frame()
+    assert list(plotted.estimate[:3]) == pytest.approx(list(np.exp(tables["by-site"].frame().estimate)))
+    assert plotted.measure[0].startswith("Odds ratio")
+
+
+def test_the_comparison_has_its_gains_and_means_as_numbers(frame):
+    tables = fedbucket.new(frame, secure_aggregation=False, **EXACT).run().result.tables
+    auc = tables["comparison"].frame().query("metric == 'auc'").set_index(["model", "site"])
+    federated, alone = auc.loc["federated"], auc.loc["best_alone"]
+    assert list(alone.gain) == pytest.approx(list(federated.value - alone.value))
+    mean = tables["means"].frame().set_index(["metric", "model"]).value["auc", "federated"]
+    assert mean == pytest.approx(np.average(federated.value, weights=federated.rows))
+    assert tables["gain-by-site-2"].frame().caption[0] == "Log loss at each site"
+
+
+def test_notices_name_sites_instead_of_temporary_files(frame):
+    frame.loc[frame.hospital == "Zürich", "age"] *= 12
+    frame.loc[frame.hospital == "São Paulo", "treated"] = False
+    text = repr(fedbucket.new(frame, model="glm", inputs=["age"], include=["treated = true"], **EXACT))
+    assert "in zurich:" in text
+    assert "sao-paulo has no usable row" in text
+    assert not re.search(r"\.parquet|client\.toml", text)
+
+
+def test_the_forecast_for_changed_settings_is_a_warning(frame):
+    study = fedbucket.new(frame, site="hospital", target="died", model="glm", epsilon=50)
+    with warnings.catch_warnings(action="error"), pytest.raises(fedbucket.StudyWarning, match="likely to be withheld"):
+        study.run(changes={"privacy.epsilon": 0.5}, quiet=True)
