@@ -25,7 +25,7 @@ from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.sums.plans import forecast_study
 from fedbucket.operations import start as starting
 from fedbucket.report.study_notices import list_setting_notices, list_study_notices
-from fedbucket.runs.site_notices import list_site_notices
+from fedbucket.runs.site_notices import list_site_notices, warn_of_similar_names
 from fedbucket.scaffold.protection import list_held_keys
 from fedbucket.scaffold.trial import Trial, draft_trial
 from fedbucket.scaffold.trial_sites import SiteData
@@ -168,6 +168,7 @@ def _prepare_trial(basis: FromFiles, request: StudyRequest) -> PreparedStudy:
 
 def _list_site_notices(trial: Trial) -> Iterator[Notice]:
     yield from list_site_notices(trial.settings, trial.sites.rows_without_site, trial.sites_per_person)
+    yield from warn_of_similar_names(trial.sites.ids)
     if len(trial.rows) == 1:
         remedy = "If it holds several, name their column with --site-column. To deal it out at random, use --sites."
         yield Notice("one-site", "One table is one site.", remedy=remedy)

@@ -1,14 +1,14 @@
 """What follows for a local study from how its rows were divided among sites."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.promise import state_total_epsilon
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.results.rounding import format_spent
-from fedbucket.wording import count, short
+from fedbucket.wording import count, make_id, short, some
 
 
 def list_site_notices(
@@ -28,6 +28,18 @@ def list_site_notices(
             _describe_combined_cost(settings, sites_per_person),
             "Keep each person at one site. If the sites only reuse identifiers, make these distinct.",
         )
+
+
+def warn_of_similar_names(names: Iterable[str]) -> Iterator[Notice]:
+    """Yield a notice for each set of sites whose names differ only in accents or punctuation."""
+    by_id: dict[str, list[str]] = {}
+    for name in names:
+        if all(make_id(letter) for letter in name if letter.isalpha()):  # an id drops the letters of other scripts
+            by_id.setdefault(make_id(name), []).append(repr(name))
+    for similar in by_id.values():
+        if len(similar) > 1:
+            remedy = "If they are one site, spell them alike."
+            yield Notice("doubtful-column", f"{some(similar, 10)} count as different sites.", remedy=remedy)
 
 
 def combine_epsilon(epsilon: float, delta: float, sites: int, is_masked: bool) -> float:

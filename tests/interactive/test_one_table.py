@@ -85,7 +85,7 @@ def test_several_files_cannot_be_divided(frame):
 
 def test_no_site_gets_the_id_that_the_name_of_another_suggests(frame):
     frame["hospital"] = ["A+", "A-", "Site 1"] * 300
-    new(frame, "--site-column", "hospital", "--target", "died")
+    assert "'A+' and 'A-' count as different sites" in new(frame, "--site-column", "hospital", "--target", "died")
     names = {site: rows.hospital[0] for site, rows in read_sites().items()}
     assert names == {"site-1": "Site 1", "site-2": "A-", "site-4": "A+"}
 
