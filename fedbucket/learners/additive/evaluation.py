@@ -4,6 +4,7 @@ from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.settings import Table
 from fedbucket.learners.additive.methods import read_figures
 from fedbucket.learners.additive.newton import CONVERGED
+from fedbucket.learners.additive.reliability import warn_of_distortion
 from fedbucket.learners.evaluation.figures import TOO_FEW, CalibrationBin, Evaluation
 from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT
 from fedbucket.learners.sums.learner import State
@@ -25,7 +26,7 @@ def read_evaluation(table: Table, state: State) -> Evaluation:
 
 def list_notices(table: Table, state: State) -> list[Notice]:
     """Return what a user must know before relying on a fitted model."""
-    found, metrics = [], read_evaluation(table, state).metrics
+    found, metrics = warn_of_distortion(table, state), read_evaluation(table, state).metrics
     if state["model.remaining"][0] > CONVERGED:
         found.append(
             Notice(

@@ -14,11 +14,12 @@ from fedbucket.learners.additive.defaults import refuse_too_wide
 from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.methods import choose_learner
 from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.additive.reliability import warn_of_noise
 from fedbucket.learners.additive.table_model import load_additive
 from fedbucket.learners.kind import Description
 from fedbucket.learners.stacking.stack import WEIGHTS, load_stack
 from fedbucket.learners.sums.kind import SumKind
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import Study, study_of
 from fedbucket.models.table_model import Predictor, TableModel
 from fedbucket.results.names import Names
 from fedbucket.tables.columns import Columns
@@ -70,6 +71,9 @@ class AdditiveKind(SumKind):
 
     def describe(self) -> Description:
         description = super().describe()
+        study = study_of(self.settings)
+        noise = warn_of_noise(self.table, study.rows, study.noise_sd)
+        description = description._replace(notices=(*description.notices, *noise))
         if not self.has_site_effects:
             return description
         visible = "Site effects make each site's size, outcome rate and input means visible"

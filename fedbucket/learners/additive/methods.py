@@ -1,14 +1,17 @@
 """Which evaluation an additive study has. A study keeps that of its `table.method`."""
 
+import math
+
 from fedbucket.exchange.settings import Table
 from fedbucket.learners.additive.learner import AdditiveLearner
+from fedbucket.learners.additive.nodes import count_outputs
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import read_error_moments
-from fedbucket.learners.evaluation.figures import Evaluation
+from fedbucket.learners.evaluation.figures import SHARES, Evaluation
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import read_risk_counts
 from fedbucket.learners.sums.learner import State, Study
-from fedbucket.learners.superseded.first_evaluation_sums import FirstEvaluationSums, read_first_evaluation
+from fedbucket.learners.superseded.first_evaluation_sums import MOMENTS, FirstEvaluationSums, read_first_evaluation
 
 
 def choose_learner(study: Study) -> AdditiveLearner:
@@ -25,3 +28,9 @@ def read_figures(table: Table, state: State) -> Evaluation:
     if table.classes:
         return evaluate_risks(read_risk_counts(state))
     return evaluate_errors(read_error_moments(state), float(state["fit.target"][1]))
+
+
+def estimate_study_noise(table: Table, state: State) -> float:
+    """Return about `Study.noise_sd`, from the noise that the evaluation has recorded; 0 before the evaluation."""
+    parts = MOMENTS if table.method == 1 and not table.classes else count_outputs(table)
+    return float(state["evaluation.noise_sd"][0]) * math.sqrt(SHARES[-1] / parts)

@@ -109,6 +109,20 @@ class AdditiveModel:
         """The terms of the inputs, in the order of their names."""
         return terms_of(self.table)[:-1]
 
+    @property
+    def target_distribution(self) -> tuple[Floats, Floats]:
+        """The values of a numeric target within its learned range, and the share of the rows at each."""
+        target = terms_of(self.table)[-1]
+        rows = self.mass[target.nodes][:-1].clip(1e-12)
+        return target.knots(self.knots).clip(*self.ranges[-1]), rows / rows.sum()
+
+    @property
+    def target_moments(self) -> tuple[float, float]:
+        """The mean and the standard deviation of `target_distribution`."""
+        values, shares = self.target_distribution
+        mean = float(shares @ values)
+        return mean, float(np.sqrt(shares @ (values - mean) ** 2))
+
     def scores(self, rows: Parsed) -> Floats:
         """Return the scores of parsed rows, shape (n, outputs)."""
         total = self.site_intercept[None, :]

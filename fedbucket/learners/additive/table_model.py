@@ -29,6 +29,7 @@ _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combina
 _OF_AVERAGE_SITE = ("average-site", "mean-intercept")  # the codes of notices on predictions, and not on the study
 _CLEAR_SITE_EFFECT = 6.0  # standard errors, which are rather too small
 _LARGE_SITE_EFFECT = 0.4  # in log-odds, or in standard deviations of the target
+_AGREEMENT = 0.1  # the relative difference up to which two estimates of the average agree
 _GROUPS_HELD_OUT = Notice(
     "narrow-intervals",
     "The model has few inputs, and rows with the same inputs are held out together.",
@@ -86,8 +87,13 @@ class AdditiveTableModel(TableModel):
 
     @property
     def averages(self) -> tuple[float, ...] | None:
-        if self.predictor.pairs and not self.classes:  # a pair of correlated columns has a mean effect
-            return (_describe_target(self.predictor)[0],)
+        if any(notice.code == "clipped-values" for notice in self.notices):
+            return None
+        if self.predictor.pairs and not self.classes:
+            # The counts can miss a tail, and the intercept lacks the mean effect of a pair of correlated columns.
+            mean, deviation = self.predictor.target_moments
+            is_confirmed = abs(mean - self.predictor.intercept[0]) <= _AGREEMENT * max(abs(mean), deviation)
+            return (mean,) if is_confirmed else None
         if not self.classes:
             return (float(self.predictor.intercept[0]),)  # every column's mean effect is about 0
         rows = self.predictor.mass[terms_of(self.table)[-1].nodes][:-1]
@@ -135,17 +141,9 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
     )
 
 
-def _describe_target(model: AdditiveModel) -> tuple[float, float]:
-    """Return the mean and the standard deviation of a numeric target within its learned range."""
-    target = terms_of(model.table)[-1]
-    values, rows = target.knots(model.knots).clip(*model.ranges[-1]), model.mass[target.nodes][:-1].clip(1e-12)
-    mean = float(rows @ values / rows.sum())
-    return mean, math.sqrt(rows @ (values - mean) ** 2 / rows.sum())
-
-
 def _describe_average_site(model: AdditiveModel, state: State) -> Notice:
     """Return that no site is chosen: a warning if that clearly makes a large difference, and otherwise a note."""
-    unit = 1.0 if model.table.classes else _describe_target(model)[1]
+    unit = 1.0 if model.table.classes else model.target_moments[1]
     sentence, remedy = "The predictions are for the average site.", "Choose yours with --client or at_site."
     sizes = ((abs(effect).max(), state[SITE_TENSOR + site][1]) for site, effect in model.site_effects.items())
     if all(size < max(_LARGE_SITE_EFFECT * unit, _CLEAR_SITE_EFFECT * error) for size, error in sizes):

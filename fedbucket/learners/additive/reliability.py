@@ -1,0 +1,69 @@
+"""Warnings of what noise and clipping do to the additive model. They read only public and released values."""
+
+import math
+
+import numpy as np
+
+from fedbucket.exchange.notices import Notice
+from fedbucket.exchange.settings import Category, Table
+from fedbucket.learners.additive.methods import estimate_study_noise
+from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.sums.learner import State
+
+_ROWS_FOR_RANGES = 10  # per standard deviation of the noise, and per root of the number of columns
+_ROWS_FOR_SHAPE = 100  # per standard deviation of the noise: with fewer, noise alone gives the target a tail
+_SKEWED = 0.55  # (mean − median) / mean distance from the median. An exponential distribution has 0.44
+_DISPERSED = 0.9  # standard deviation over mean
+_UNEXPLAINED = 0.65  # clipping threshold over the mean distance from the median
+_EXCESS_NOISE = Notice(
+    "excess-noise",
+    "There are too few rows for this noise, so the model's predictions can be far off.",
+    "It may not even find the ranges of the numbers.",
+    "Give each number a `range`, or use more rows, fewer columns or a larger ε.",
+)
+
+
+def warn_of_noise(table: Table, rows: float, noise_sd: float) -> list[Notice]:
+    """Return a warning if ranges must be learned from too few rows.
+
+    Args:
+        noise_sd: of a total that spends the whole budget.
+    """
+    learns_ranges = any(not isinstance(each, Category) and each.range is None for each in table.columns.values())
+    needed = _ROWS_FOR_RANGES * noise_sd * math.sqrt(len(table.columns))
+    return [_EXCESS_NOISE] if learns_ranges and rows < needed else []
+
+
+def warn_of_distortion(table: Table, state: State) -> list[Notice]:
+    """Return the warnings of a finished private model, which has recorded its noise with its evaluation."""
+    rows, noise_sd = float(state["fit.rows"][0]), estimate_study_noise(table, state)
+    notices = warn_of_noise(table, rows, noise_sd)
+    if table.classes or not noise_sd or rows < _ROWS_FOR_SHAPE * noise_sd:
+        return notices
+    threshold = float(state["fit.threshold"][0] * state["fit.target"][1])
+    if side := _find_clipped_tail(AdditiveModel.from_state(table, state), threshold):
+        notices.append(
+            Notice(
+                "clipped-values",
+                f"The predictions of {table.target!r} are probably too {'low' if side > 0 else 'high'} on average.",
+                "It has a long tail, which a private fit clips, so they are typical values and not means.",
+                "Before adding them up, correct the model with `fedbucket client personalize`.",
+            )
+        )
+    return notices
+
+
+def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:
+    """Return 1 or -1 if the target has a long upper or lower tail that the inputs do not explain, and otherwise 0.
+
+    Args:
+        threshold: at which residuals were clipped, in the target's unit.
+    """
+    (values, shares), (mean, deviation) = model.target_distribution, model.target_moments
+    median = values[np.searchsorted(np.cumsum(shares), 0.5)]
+    distance = shares @ np.abs(values - median)
+    if abs(mean - median) <= _SKEWED * distance or deviation < _DISPERSED * abs(mean):
+        return 0
+    # The threshold is small where the inputs explain the tail, but also where most rows have one value.
+    stays_near_median = abs(model.intercept[0] - median) < abs(model.intercept[0] - mean)
+    return int(np.sign(mean - median)) if stays_near_median or threshold > _UNEXPLAINED * distance else 0

@@ -1,0 +1,64 @@
+"""The warnings of a model that noise or clipping has distorted."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from fedbucket.learners.additive.kind import AdditiveKind
+from fedbucket.learners.additive.methods import estimate_study_noise
+from tests.learners.additive.sites import draw, fit_sites
+from tests.support.tables import columns_of, schema, table_settings
+
+
+def list_codes(subject):
+    return [notice.code for notice in subject.notices]
+
+
+def fit_target(transform, **options):
+    """Return a model of the transformed target, and its mean prediction over the mean outcome."""
+    values = draw(2000, 0, classes=0).values
+    rows = columns_of(**{**values, "y": transform(values["y"])})
+    model, _ = fit_sites({"a": rows}, classes=0, **options)
+    return model, model.predictor.outputs(rows.values).mean() / rows.values["y"].mean()
+
+
+@pytest.mark.parametrize(
+    ("transform", "direction"),
+    [(np.exp, "too low"), (lambda y: -np.exp(y), "too high"), (lambda y: y * (y > 2.5), "too low")],
+    ids=["costs", "losses", "mostly zero"],
+)
+def test_a_model_that_clips_a_long_tail_says_so_and_quotes_no_average(transform, direction):
+    model, ratio = fit_target(transform)
+    assert ratio < 0.8
+    assert direction in model.at_site("a").warnings[0]
+    assert model.averages is None
+
+
+@pytest.mark.parametrize(("transform", "noise_sd"), [(lambda y: y + 2, 1.3), (np.exp, 0.0)])
+def test_a_model_that_keeps_the_mean_has_no_such_warning(transform, noise_sd):
+    model, ratio = fit_target(transform, noise_sd=noise_sd)
+    assert ratio == pytest.approx(1, abs=0.1)
+    assert "clipped-values" not in list_codes(model)
+
+
+def test_an_average_from_counts_that_miss_a_tail_is_not_quoted():
+    model, _ = fit_sites({"a": draw(2000, 0, classes=0, level=5, interaction=1)}, classes=0, pair_rounds=5)
+    assert model.averages == pytest.approx([5], abs=0.3)
+    ranges = model.predictor.ranges.copy()
+    ranges[-1, 1] = 5
+    assert replace(model, predictor=replace(model.predictor, ranges=ranges)).averages is None
+
+
+@pytest.mark.parametrize("classes", [0, 2, 4])
+@pytest.mark.parametrize("noise_sd", [5, 35])
+def test_a_model_file_warns_of_too_few_rows_for_its_noise(classes, noise_sd):
+    model, state = fit_sites({"a": draw(500, 0, classes)}, classes, noise_sd)
+    assert estimate_study_noise(model.table, state) == pytest.approx(noise_sd, rel=0.25)
+    assert ("excess-noise" in list_codes(model)) == (noise_sd == 35)
+
+
+@pytest.mark.parametrize(("examples", "limits", "warns"), [(5, None, True), (800, None, False), (5, [0, 99], False)])
+def test_the_settings_warn_before_anyone_pays(examples, limits, warns):
+    settings = table_settings(examples=examples, table=schema({"age": {"kind": "numeric", "range": limits}}))
+    assert ("excess-noise" in list_codes(AdditiveKind(settings).describe())) == warns
