@@ -50,7 +50,8 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
     local = "the better local model" if any(each.best_alone_model for each in clients) else "local-only"
     return (
         f"Without personalisation, {federated[0].lower()}{federated[1:]} "
-        f"With personalisation{among}, {who} better local-only{chance}, and the mean gain over {local} is {mean}."
+        f"With personalisation{among}, {who} better local-only{chance}, "
+        f"and the unweighted mean gain over {local} is {mean}."
     )
 
 
