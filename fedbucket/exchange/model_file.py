@@ -25,6 +25,7 @@ class TableModelFile:
         privacy: the privacy statement.
         is_personalized: whether one client adapted it. It then has no evaluation.
         has_moved: whether any round changed the weights, for a model that does not record that itself.
+        personalized_for: the client that adapted it.
     """
 
     table: Table
@@ -32,6 +33,7 @@ class TableModelFile:
     privacy: str
     is_personalized: bool = False
     has_moved: bool = True
+    personalized_for: str | None = None
 
 
 def model_file(settings: FederationSettings, state: State, metadata: Mapping[str, str]) -> bytes:
@@ -53,4 +55,5 @@ def read_model_file(data: bytes, source: str) -> TableModelFile | None:
     table = Table.from_bytes(metadata[TABLE].encode(), source)
     if mistakes := list(table.contradictions()):
         raise InvalidTensorFile(f"{source}: its schema is not valid: {'; '.join(mistakes)}")
-    return TableModelFile(table, layout.load(data), metadata.get(PRIVACY, ""), PERSONALIZED in metadata)
+    privacy, client = metadata.get(PRIVACY, ""), metadata.get(PERSONALIZED)
+    return TableModelFile(table, layout.load(data), privacy, client is not None, personalized_for=client)

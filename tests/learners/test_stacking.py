@@ -109,6 +109,13 @@ def test_a_sites_own_person_column_serves_if_the_study_has_none(tmp_path):
     assert np.array_equal(np.equal.outer(persons, persons), np.equal.outer(rows.values["x"], rows.values["x"]))
 
 
+def test_a_stack_warns_at_another_site_than_its_own():
+    stack = fit("")[1]
+    elsewhere = load(stack.table, stack.to_tensors()).at_site("b")
+    assert "personalised for a, and predicts for that site instead of b" in elsewhere.warnings[0]
+    assert elsewhere.at_site("a").warnings == ()
+
+
 def test_pooled_trees_know_the_site():
     table = make_table()
     sites = [(draw(table, seed, 300, shift=4 * seed), np.arange(300)) for seed in (0, 1)]

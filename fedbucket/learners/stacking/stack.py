@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Table
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.table_model import AdditiveTableModel, load_additive
@@ -15,6 +16,7 @@ from fedbucket.learners.trees.stored import dump_trees, read_trees
 from fedbucket.models.table_model import TableModel, check_tensors
 from fedbucket.tables.columns import Parsed
 from fedbucket.tables.encoding import Floats
+from fedbucket.wording import make_id
 
 if TYPE_CHECKING:
     from fedbucket.models.onnx_graph import Graph
@@ -64,10 +66,18 @@ class Stack:
 
 @dataclass(frozen=True, eq=False, repr=False)
 class StackedTableModel(TableModel):
-    """The `TableModel` of a stack."""
+    """The `TableModel` of a stack, which `client` has fitted."""
 
     predictor: Stack
+    client: str | None = None
     is_row_independent = True
+
+    def at_site(self, client: str) -> TableModel:
+        if self.client in (None, client, make_id(str(client))):
+            return replace(self, notices=(), warnings=())
+        sentence = f"The model was personalised for {self.client}, and predicts for that site instead of {client}."
+        notice = Notice("mean-intercept", sentence, remedy="Use the study's model, or personalise that at your site.")
+        return replace(self, notices=(notice,), warnings=())
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
@@ -109,7 +119,7 @@ def load_stack(file: TableModelFile, source: str) -> StackedTableModel:
     check_tensors(file, {WEIGHTS: (3,), _INTERCEPT: federated.intercept.shape}, source)
     boosting = read_trees(_select(file, "boosting."), source)
     stack = Stack(federated, additive, boosting, file.state[WEIGHTS], file.state[_INTERCEPT])
-    return StackedTableModel(stack, file.privacy, is_fitted=True)
+    return StackedTableModel(stack, file.privacy, is_fitted=True, client=file.personalized_for)
 
 
 def _select(file: TableModelFile, prefix: str) -> TableModelFile:
