@@ -145,7 +145,7 @@ def _files(cloud: str, side: str, requirements: str = REQUIREMENTS) -> Iterator[
             yield REQUIREMENTS, function
         elif function.is_file() and function.name not in {"__init__.py", *PIN_FILES.values()}:
             yield function.name, function
-    for name in ("__init__.py", "aliases.py", "wording.py"):
+    for name in ("__init__.py", "aliases.py", "extras.py", "files.py", "wording.py"):
         yield f"fedbucket/{name}", Path(fedbucket.__file__).with_name(name)
     for name in _BELOW[side]:
         folder = _folder(name)
