@@ -62,6 +62,7 @@ class TableModel:
     federation: str | None = field(default=None, kw_only=True)
     notices: tuple[Notice, ...] = field(default=(), kw_only=True)
     is_row_independent: ClassVar[bool] = False
+    _warned_codes: ClassVar[tuple[str, ...]] = ()  # of further notices that `predict` issues
 
     def __post_init__(self) -> None:
         notices = without_repeats([*self.notices, *(Notice("recorded", text) for text in self.warnings)])
@@ -247,6 +248,7 @@ class TableModel:
         if not allow_out_of_range:
             check.refuse_mismatch("the data frame", "allow_out_of_range=True")
         notes = [*check.list_notes(), *list_site_warnings(self, "at_site")]
+        notes += [str(notice) for notice in self.notices if notice.code in self._warned_codes]
         if notes:
             warnings.warn("\n".join(notes), stacklevel=3)
         return np.concatenate([np.empty((0, len(self.classes) or 1)), *outputs])

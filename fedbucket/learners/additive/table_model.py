@@ -44,6 +44,7 @@ class AdditiveTableModel(TableModel):
 
     predictor: AdditiveModel
     is_row_independent = True
+    _warned_codes = ("clipped-values", "excess-noise")
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:

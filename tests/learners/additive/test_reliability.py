@@ -31,7 +31,8 @@ def fit_target(transform, **options):
 def test_a_model_that_clips_a_long_tail_says_so_and_quotes_no_average(transform, direction):
     model, ratio = fit_target(transform)
     assert ratio < 0.8
-    assert direction in model.at_site("a").warnings[0]
+    with pytest.warns(UserWarning, match=direction):
+        model.at_site("a").predict({"age": [0], "dose": [0], "noise": [0], "ward": ["a"]})
     assert model.averages is None
 
 
