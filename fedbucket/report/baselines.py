@@ -166,6 +166,8 @@ def _answer(run: Run) -> Answer | None:
 
 def _compare(where: str, name: str, values: Mapping[str, float], run: Run) -> Answer:
     phrases = {"pooled": "for pooled training", "pooled_boosting": "for pooled boosting"}
+    if "pooled_boosting" in values:  # the other pooled model ignores the site, which can flatter the federated one
+        del phrases["pooled"]
     others = [_quote_local(name, values)] if "alone" in values else []
     others += [f"{metric(name, values[model])} {phrase}" for model, phrase in phrases.items() if model in values]
     if not others and "constant" in values:
