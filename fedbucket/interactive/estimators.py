@@ -102,7 +102,9 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         for model, rows in self._choose_models(sites, len(frame)):
             blocks = [model.score_block(block, check) for block in frame_blocks(model.table, frame[rows])]
             outputs[rows] = np.concatenate([outputs[:0], *blocks])
-        if not self.allow_out_of_range:
+        notices = (self.result_ or self.model_).notices
+        is_drowned = any(notice.code == "excess-noise" for notice in notices)  # then so are its ranges
+        if not self.allow_out_of_range and not is_drowned:
             check.refuse_mismatch("X", "set_params(allow_out_of_range=True)")
         notes = check.list_notes() + (list_site_warnings(self.model_, "sites=") if sites is None else [])
         if notes:

@@ -97,3 +97,9 @@ def test_predictions_take_sites_in_any_form_and_warn_in_the_terms_of_the_caller(
     with pytest.raises(TaskError, match="set_params"):
         model.predict(inputs.assign(age=900))
     assert model.set_params(allow_out_of_range=True).predict(inputs.assign(age=900)).all()
+
+
+def test_too_few_rows_for_the_noise_are_a_warning_and_not_blamed_on_the_unit(frame):
+    with pytest.warns(fedbucket.StudyWarning, match="too few rows for this noise"):
+        model = FederatedClassifier(epsilon=0.1, n_sites=2).fit(frame[INPUTS][:60], frame.died[:60])
+    assert model.predict(frame[INPUTS] * [1e30, 1]).shape == (900,)
