@@ -177,3 +177,17 @@ def test_all_folders_ask_for_the_same_versions():
         )
         == 1
     )
+
+
+@pytest.mark.parametrize("module", MODULES, ids=named)
+def test_keys_logs_networks_and_the_timers_region_reach_every_module_that_takes_them(module: Path):
+    inputs = {"kms_key", "kms_repository", "customer_managed_key", "access_logs"}
+    inputs |= {"vpc_connector", "subnet_id", "timer_region"}
+    for name, call in blocks(module, "module").items():
+        for taken in inputs & blocks((module / text_of(call["source"])).resolve(), "variable").keys():
+            assert text_of(call[taken]) in (f"var.{taken}", f"module.functions.{taken}"), name
+
+
+def test_a_key_does_not_replace_an_existing_image_repository():
+    images = blocks(INFRA / "modules" / "functions-gcp", "resource")["google_artifact_registry_repository.images"]
+    assert [text_of(each) for each in images["lifecycle"][0]["ignore_changes"]] == ["kms_key_name"]

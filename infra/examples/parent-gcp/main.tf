@@ -34,6 +34,12 @@ variable "region" {
   default     = "europe-west1"
 }
 
+variable "timer_region" {
+  description = "Region of the timer, if `region` has no Cloud Scheduler. Its requests carry no data. null for `region`."
+  type        = string
+  default     = null
+}
+
 variable "package" {
   description = "The zip from `fedbucket package gcp --out dist/`."
   type        = string
@@ -86,6 +92,7 @@ module "parent" {
   source           = "../../modules/parent-gcp"
   project_id       = var.project_id
   region           = var.region
+  timer_region     = var.timer_region
   package          = var.package
   alert_emails     = var.alert_emails
   old_version_days = var.old_version_days

@@ -35,6 +35,12 @@ variable "region" {
   default     = "europe-west1"
 }
 
+variable "timer_region" {
+  description = "Region of the timer, if `region` has no Cloud Scheduler. Its requests carry no data. null for `region`."
+  type        = string
+  default     = null
+}
+
 variable "suffix" {
   description = "Suffix that makes every name here globally unique."
   type        = string
@@ -63,6 +69,7 @@ module "parent" {
   source        = "../../modules/parent-gcp"
   project_id    = var.project_id
   region        = var.region
+  timer_region  = var.timer_region
   name          = "parent-${var.suffix}"
   package       = "${var.folder}/gcp-parent.zip"
   clients       = { hospital-a = merge(module.client.cards["consortium"], { federations = ["trial"] }) }
@@ -73,6 +80,7 @@ module "client" {
   source        = "../../modules/client-gcp"
   project_id    = var.project_id
   region        = var.region
+  timer_region  = var.timer_region
   name          = "client-${var.suffix}"
   package       = "${var.folder}/gcp-client.zip"
   torch_index   = "https://download.pytorch.org/whl/cpu"

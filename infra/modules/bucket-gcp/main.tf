@@ -1,7 +1,7 @@
 # A bucket for write-once objects: no public access, no per-object permissions, and recoverable deletions.
 
 resource "google_storage_bucket" "this" {
-  # checkov:skip=CKV_GCP_62: Cloud Audit Logs record reads and writes, if the organisation enables them
+  # checkov:skip=CKV_GCP_62: usage logs are optional (access_logs)
   # checkov:skip=CKV_GCP_78: versioning is on, except under retention and for masking keys, whose deletion must be final
   project                     = var.project_id
   name                        = var.name
@@ -21,6 +21,12 @@ resource "google_storage_bucket" "this" {
     for_each = var.kms_key[*]
     content {
       default_kms_key_name = encryption.value
+    }
+  }
+  dynamic "logging" {
+    for_each = var.access_logs[*]
+    content {
+      log_bucket = logging.value.bucket
     }
   }
   dynamic "retention_policy" {

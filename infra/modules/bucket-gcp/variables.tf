@@ -74,6 +74,12 @@ variable "allow_destroy" {
   default     = false
 }
 
+variable "access_logs" {
+  description = "The name of an existing `bucket` for Cloud Storage's usage logs, in which `cloud-storage-analytics@google.com` may create objects; null for no logs."
+  type        = object({ bucket = string })
+  default     = null
+}
+
 variable "labels" {
   description = "Labels of the bucket."
   type        = map(string)

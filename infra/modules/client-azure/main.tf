@@ -36,6 +36,7 @@ module "storage" {
   name                 = var.name
   resource_group_name  = var.resource_group_name
   location             = var.location
+  access_logs          = var.access_logs
   containers           = local.containers
   replication          = var.replication
   customer_managed_key = var.customer_managed_key
@@ -131,12 +132,15 @@ module "job" {
 }
 
 module "functions" {
-  source              = "../functions-azure"
-  name                = var.name
-  resource_group_name = var.resource_group_name
-  location            = var.location
-  package             = var.package
-  remote_build        = false # installing torch would exceed Azure's build time limit
+  source               = "../functions-azure"
+  name                 = var.name
+  resource_group_name  = var.resource_group_name
+  location             = var.location
+  customer_managed_key = var.customer_managed_key
+  subnet_id            = var.subnet_id
+  access_logs          = var.access_logs
+  package              = var.package
+  remote_build         = false # installing torch would exceed Azure's build time limit
   identity = {
     id           = azurerm_user_assigned_identity.this.id
     client_id    = azurerm_user_assigned_identity.this.client_id

@@ -17,6 +17,7 @@ module "masking_keys" {
   name                 = "${var.name}keys"
   resource_group_name  = var.resource_group_name
   location             = var.location
+  access_logs          = var.access_logs
   containers           = ["keys"]
   replication          = var.replication
   customer_managed_key = var.customer_managed_key

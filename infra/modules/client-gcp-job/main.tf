@@ -11,6 +11,7 @@ resource "google_cloud_run_v2_job" "this" {
   template {
     template {
       service_account               = var.service_account
+      encryption_key                = var.kms_key
       timeout                       = "${var.hours * 3600}s"
       max_retries                   = 10 # paused training exits with 75, which counts as a failure; the retry resumes it
       gpu_zonal_redundancy_disabled = var.gpu ? true : null
@@ -38,6 +39,14 @@ resource "google_cloud_run_v2_job" "this" {
             { cpu = tostring(var.cpu), memory = "${var.memory_gib}Gi" },
             var.gpu ? { "nvidia.com/gpu" = "1" } : {},
           )
+        }
+      }
+
+      dynamic "vpc_access" {
+        for_each = var.vpc_connector[*]
+        content {
+          connector = vpc_access.value
+          egress    = "ALL_TRAFFIC"
         }
       }
 
@@ -69,7 +78,7 @@ resource "google_cloud_run_v2_job_iam_member" "waker" {
 # An execution skips a round that another one is training, which it sees from the attempt markers in private state.
 resource "google_cloud_scheduler_job" "waker" {
   project     = var.project_id
-  region      = var.region
+  region      = coalesce(var.timer_region, var.region)
   name        = "${var.name}-waker"
   description = "Starts the job that trains"
   schedule    = var.schedule

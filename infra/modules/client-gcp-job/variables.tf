@@ -72,6 +72,24 @@ variable "hours" {
   }
 }
 
+variable "timer_region" {
+  description = "Region of the timer, if `region` has no Cloud Scheduler. Its requests carry no data. null for `region`."
+  type        = string
+  default     = null
+}
+
+variable "kms_key" {
+  description = "Cloud KMS key for the job's instances; null for Google's own keys."
+  type        = string
+  default     = null
+}
+
+variable "vpc_connector" {
+  description = "Id of a Serverless VPC Access connector in `region`, whose subnet then carries all outbound traffic; null for none."
+  type        = string
+  default     = null
+}
+
 variable "labels" {
   description = "Labels of the job."
   type        = map(string)

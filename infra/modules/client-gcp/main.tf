@@ -36,6 +36,7 @@ module "inbox" {
   project_id       = var.project_id
   name             = "${local.prefix}-inbox"
   location         = var.region
+  access_logs      = var.access_logs
   kms_key          = var.kms_key
   soft_delete_days = var.soft_delete_days
   allow_destroy    = true # the parent can recreate tickets
@@ -47,6 +48,7 @@ module "state" {
   project_id       = var.project_id
   name             = "${local.prefix}-state"
   location         = var.region
+  access_logs      = var.access_logs
   kms_key          = var.kms_key
   retention        = var.retention
   expiring         = values(module.contract.folders.checkpoints) # checkpoints hold weights without noise
@@ -95,6 +97,9 @@ module "job" {
   count           = var.job == null ? 0 : 1
   project_id      = var.project_id
   region          = var.region
+  timer_region    = var.timer_region
+  kms_key         = module.functions.kms_key
+  vpc_connector   = var.vpc_connector
   name            = local.job
   image           = var.job.image
   service_account = google_service_account.this.email
@@ -113,6 +118,11 @@ module "functions" {
   source             = "../functions-gcp"
   project_id         = var.project_id
   region             = var.region
+  timer_region       = var.timer_region
+  kms_key            = var.kms_key
+  kms_repository     = var.kms_repository
+  vpc_connector      = var.vpc_connector
+  access_logs        = var.access_logs
   name               = var.name
   package            = var.package
   service_account    = google_service_account.this.email

@@ -26,6 +26,7 @@ module "approvals" {
   project_id       = var.project_id
   name             = "${local.prefix}-approvals"
   location         = var.region
+  access_logs      = var.access_logs
   kms_key          = var.kms_key
   retention        = var.retention
   soft_delete_days = var.soft_delete_days
@@ -39,6 +40,7 @@ module "masking_keys" {
   project_id    = var.project_id
   name          = "${local.prefix}-keys"
   location      = var.region
+  access_logs   = var.access_logs
   kms_key       = var.kms_key
   erasable      = true # a restored key would unmask past uploads
   allow_destroy = true

@@ -108,7 +108,7 @@ variable "data_bucket" {
 }
 
 variable "kms_key" {
-  description = "Cloud KMS key that encrypts inbox and private state; the project's storage service agent must be allowed to use it. null for Google's own keys."
+  description = "Cloud KMS key in `region` for the buckets, topics, image repository and functions. The service agent of each must be allowed to use it. null for Google's own keys."
   type        = string
   default     = null
 }
@@ -190,6 +190,30 @@ variable "alert_emails" {
   description = "Recipients of alerts."
   type        = set(string)
   default     = []
+}
+
+variable "timer_region" {
+  description = "Region of the timer, if `region` has no Cloud Scheduler. Its requests carry no data. null for `region`."
+  type        = string
+  default     = null
+}
+
+variable "kms_repository" {
+  description = "Name of a second image repository to create with `kms_key`, for a deployment whose first one lacks that key; null for none."
+  type        = string
+  default     = null
+}
+
+variable "vpc_connector" {
+  description = "Id of a Serverless VPC Access connector in `region`, whose subnet then carries all outbound traffic; null for none."
+  type        = string
+  default     = null
+}
+
+variable "access_logs" {
+  description = "The name of an existing `bucket` for Cloud Storage's usage logs, in which `cloud-storage-analytics@google.com` may create objects; null for no logs."
+  type        = object({ bucket = string })
+  default     = null
 }
 
 variable "labels" {

@@ -2,16 +2,18 @@
 
 # Event Grid needs write access to every blob of the account that holds dead letters, so this one holds nothing else.
 module "dead_letters" {
-  source              = "../storage-azure"
-  count               = var.watch == null ? 0 : 1
-  name                = local.dead
-  resource_group_name = var.resource_group_name
-  location            = var.location
-  containers          = ["dead-letters"]
-  replication         = "LRS"
-  soft_delete_days    = 7
-  allow_destroy       = true
-  tags                = var.tags
+  source               = "../storage-azure"
+  count                = var.watch == null ? 0 : 1
+  name                 = local.dead
+  resource_group_name  = var.resource_group_name
+  location             = var.location
+  customer_managed_key = var.customer_managed_key
+  access_logs          = var.access_logs
+  containers           = ["dead-letters"]
+  replication          = "LRS"
+  soft_delete_days     = 7
+  allow_destroy        = true
+  tags                 = var.tags
 }
 
 # An account can have only one system topic, and another event consumer may already have created it.

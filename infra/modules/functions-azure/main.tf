@@ -28,15 +28,17 @@ locals {
 data "azurerm_client_config" "this" {}
 
 module "host" {
-  source              = "../storage-azure"
-  name                = local.host
-  resource_group_name = var.resource_group_name
-  location            = var.location
-  containers          = ["package"]
-  replication         = "LRS" # nothing in it outlives the app
-  soft_delete_days    = 7
-  allow_destroy       = true
-  tags                = var.tags
+  source               = "../storage-azure"
+  name                 = local.host
+  resource_group_name  = var.resource_group_name
+  location             = var.location
+  customer_managed_key = var.customer_managed_key
+  access_logs          = var.access_logs
+  containers           = ["package"]
+  replication          = "LRS" # nothing in it outlives the app
+  soft_delete_days     = 7
+  allow_destroy        = true
+  tags                 = var.tags
 }
 
 resource "azurerm_storage_queue" "this" {
@@ -74,6 +76,7 @@ resource "azapi_resource" "app" {
     kind = "functionapp,linux"
     properties = {
       serverFarmId              = azurerm_service_plan.this.id
+      virtualNetworkSubnetId    = var.subnet_id
       httpsOnly                 = true
       keyVaultReferenceIdentity = var.identity.id # for settings from Key Vault
       functionAppConfig = {

@@ -132,6 +132,24 @@ variable "alert_emails" {
   }
 }
 
+variable "customer_managed_key" {
+  description = "Key Vault key for the app's own storage accounts, and the user-assigned identity that may use it; null for Microsoft's own keys."
+  type        = object({ key_id = string, identity_id = string })
+  default     = null
+}
+
+variable "subnet_id" {
+  description = "Id of a subnet in `location`, delegated to `Microsoft.App/environments`, for the functions' outbound traffic; null for none."
+  type        = string
+  default     = null
+}
+
+variable "access_logs" {
+  description = "The `workspace_id` (resource id) of a Log Analytics workspace that records reads, writes and deletions of blobs; null for no logs."
+  type        = object({ workspace_id = string })
+  default     = null
+}
+
 variable "tags" {
   description = "Tags for every resource that supports them."
   type        = map(string)

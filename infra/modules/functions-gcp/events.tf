@@ -11,12 +11,13 @@ locals {
 }
 
 resource "google_pubsub_topic" "this" {
-  # checkov:skip=CKV_GCP_83: a message holds only the metadata of an object; the buckets support customer-managed keys
-  for_each   = toset(local.topics)
-  project    = var.project_id
-  name       = "${var.name}-${each.key}"
-  labels     = var.labels
-  depends_on = [time_sleep.services]
+  # checkov:skip=CKV_GCP_83: a message holds only the metadata of an object; a customer-managed key is optional
+  for_each     = toset(local.topics)
+  project      = var.project_id
+  name         = "${var.name}-${each.key}"
+  kms_key_name = local.kms_key
+  labels       = var.labels
+  depends_on   = [time_sleep.services]
 }
 
 resource "google_pubsub_topic_iam_member" "publisher" {

@@ -51,6 +51,15 @@ resource "google_artifact_registry_repository_iam_member" "build" {
   member     = google_service_account.this["build"].member
 }
 
+resource "google_artifact_registry_repository_iam_member" "build_encrypted" {
+  count      = var.kms_repository == null ? 0 : 1
+  project    = var.project_id
+  location   = var.region
+  repository = google_artifact_registry_repository.encrypted[0].name
+  role       = "roles/artifactregistry.writer"
+  member     = google_service_account.this["build"].member
+}
+
 resource "google_cloud_run_service_iam_member" "invoker" {
   for_each = local.callers
   project  = var.project_id

@@ -33,10 +33,11 @@ resource "time_sleep" "services" {
 
 resource "time_sleep" "rights" {
   create_duration = "120s"
-  triggers        = merge({ for name, each in google_service_account.this : name => each.unique_id }, var.secrets)
+  triggers        = merge({ for name, each in google_service_account.this : name => each.unique_id }, var.secrets, { for name in var.kms_repository[*] : "repository" => name })
   depends_on = [
     google_project_iam_member.this,
     google_artifact_registry_repository_iam_member.build,
+    google_artifact_registry_repository_iam_member.build_encrypted,
     google_storage_bucket_iam_member.build,
     google_pubsub_topic_iam_member.publisher,
     google_secret_manager_secret_iam_member.this,
@@ -52,6 +53,8 @@ module "code" {
   project_id       = var.project_id
   name             = "${var.project_id}-${var.name}-code"
   location         = var.region
+  kms_key          = var.kms_key
+  access_logs      = var.access_logs
   old_version_days = 30
   soft_delete_days = 7
   allow_destroy    = true # packages are reproducible byte for byte
@@ -64,43 +67,19 @@ resource "google_storage_bucket_object" "package" {
   source = var.package
 }
 
-resource "google_artifact_registry_repository" "images" {
-  # checkov:skip=CKV_GCP_84: it holds public code and no data; the buckets support customer-managed keys
-  project       = var.project_id
-  location      = var.region
-  repository_id = var.name
-  description   = "Images that Cloud Build makes of the functions"
-  format        = "DOCKER"
-  labels        = var.labels
-  cleanup_policies {
-    id     = "old"
-    action = "DELETE"
-    condition {
-      older_than = "2592000s" # 30 days
-    }
-  }
-  cleanup_policies {
-    id     = "newest"
-    action = "KEEP"
-    most_recent_versions {
-      keep_count = 3
-    }
-  }
-  depends_on = [time_sleep.services]
-}
-
 resource "google_cloudfunctions2_function" "this" {
-  for_each    = toset(local.entry_points)
-  project     = var.project_id
-  location    = var.region
-  name        = "${var.name}-${replace(each.key, "_", "-")}"
-  description = each.key == "on_object" ? "Triggered by new objects" : "Periodic sweep"
-  labels      = var.labels
+  for_each     = toset(local.entry_points)
+  project      = var.project_id
+  location     = var.region
+  name         = "${var.name}-${replace(each.key, "_", "-")}"
+  description  = each.key == "on_object" ? "Triggered by new objects" : "Periodic sweep"
+  kms_key_name = local.kms_key
+  labels       = var.labels
 
   build_config {
     runtime               = "python312"
     entry_point           = each.key
-    docker_repository     = google_artifact_registry_repository.images.id
+    docker_repository     = local.repository.id
     environment_variables = var.build_environment
     service_account       = "projects/${var.project_id}/serviceAccounts/${google_service_account.this["build"].email}"
     source {
@@ -114,6 +93,8 @@ resource "google_cloudfunctions2_function" "this" {
   service_config {
     service_account_email            = var.service_account
     ingress_settings                 = "ALLOW_INTERNAL_ONLY"
+    vpc_connector                    = var.vpc_connector
+    vpc_connector_egress_settings    = var.vpc_connector == null ? null : "ALL_TRAFFIC" # storage has public addresses
     available_memory                 = "${var.memory_gib}Gi"
     available_cpu                    = tostring(local.cpu)
     timeout_seconds                  = local.time_limits[each.key]
@@ -137,7 +118,7 @@ resource "google_cloudfunctions2_function" "this" {
 
 resource "google_cloud_scheduler_job" "timer" {
   project          = var.project_id
-  region           = var.region
+  region           = coalesce(var.timer_region, var.region)
   name             = "${var.name}-timer"
   description      = "Periodic sweep"
   schedule         = var.schedule

@@ -47,3 +47,8 @@ output "alerts" {
   description = "The pattern or event of each alert, by name; null for no alerts at all."
   value       = var.alerts == null ? null : { for name, each in var.alerts : name => coalesce(each.event, each.pattern) }
 }
+
+output "kms_key" {
+  description = "The key that the images, functions and topics have; null for Google's own keys."
+  value       = local.kms_key
+}

@@ -35,6 +35,7 @@ module "storage" {
   name                 = var.name
   resource_group_name  = var.resource_group_name
   location             = var.location
+  access_logs          = var.access_logs
   containers           = [local.container]
   replication          = var.replication
   customer_managed_key = var.customer_managed_key
@@ -73,11 +74,14 @@ resource "azurerm_role_assignment" "parent" {
 }
 
 module "functions" {
-  source              = "../functions-azure"
-  name                = var.name
-  resource_group_name = var.resource_group_name
-  location            = var.location
-  package             = var.package
+  source               = "../functions-azure"
+  name                 = var.name
+  resource_group_name  = var.resource_group_name
+  location             = var.location
+  customer_managed_key = var.customer_managed_key
+  subnet_id            = var.subnet_id
+  access_logs          = var.access_logs
+  package              = var.package
   identity = {
     id           = azurerm_user_assigned_identity.this.id
     client_id    = azurerm_user_assigned_identity.this.client_id

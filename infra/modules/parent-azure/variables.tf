@@ -72,7 +72,7 @@ variable "replication" {
 }
 
 variable "customer_managed_key" {
-  description = "Key Vault key that encrypts the objects, and the user-assigned identity that may use it; null for Microsoft's own keys."
+  description = "Key Vault key that encrypts every storage account, and the user-assigned identity that may use it; null for Microsoft's own keys."
   type        = object({ key_id = string, identity_id = string })
   default     = null
 }
@@ -147,6 +147,18 @@ variable "alert_emails" {
   description = "Recipients of alerts."
   type        = set(string)
   default     = []
+}
+
+variable "subnet_id" {
+  description = "Id of a subnet in `location`, delegated to `Microsoft.App/environments`, for the functions' outbound traffic; null for none."
+  type        = string
+  default     = null
+}
+
+variable "access_logs" {
+  description = "The `workspace_id` (resource id) of a Log Analytics workspace that records reads, writes and deletions of blobs; null for no logs."
+  type        = object({ workspace_id = string })
+  default     = null
 }
 
 variable "tags" {

@@ -32,6 +32,7 @@ module "bucket" {
   project_id       = var.project_id
   name             = local.bucket
   location         = var.region
+  access_logs      = var.access_logs
   kms_key          = var.kms_key
   retention        = var.retention
   old_version_days = var.old_version_days
@@ -59,6 +60,11 @@ module "functions" {
   source             = "../functions-gcp"
   project_id         = var.project_id
   region             = var.region
+  timer_region       = var.timer_region
+  kms_key            = var.kms_key
+  kms_repository     = var.kms_repository
+  vpc_connector      = var.vpc_connector
+  access_logs        = var.access_logs
   name               = var.name
   package            = var.package
   service_account    = google_service_account.this.email

@@ -61,11 +61,24 @@ resource "azurerm_storage_account" "this" {
 }
 
 resource "azurerm_storage_container" "this" {
-  # checkov:skip=CKV2_AZURE_21: diagnostic settings record reads, if the organisation enables them
+  # checkov:skip=CKV2_AZURE_21: logs of reads are optional (access_logs)
   for_each              = var.containers
   name                  = each.key
   storage_account_id    = azurerm_storage_account.this.id
   container_access_type = "private"
+}
+
+resource "azurerm_monitor_diagnostic_setting" "access" {
+  count                      = var.access_logs == null ? 0 : 1
+  name                       = "fedbucket-access"
+  target_resource_id         = "${azurerm_storage_account.this.id}/blobServices/default"
+  log_analytics_workspace_id = var.access_logs.workspace_id
+  dynamic "enabled_log" {
+    for_each = ["StorageRead", "StorageWrite", "StorageDelete"]
+    content {
+      category = enabled_log.value
+    }
+  }
 }
 
 resource "azurerm_storage_management_policy" "this" {

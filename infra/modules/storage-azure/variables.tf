@@ -97,6 +97,12 @@ variable "allow_destroy" {
   default     = false
 }
 
+variable "access_logs" {
+  description = "The `workspace_id` (resource id) of a Log Analytics workspace that records reads, writes and deletions of blobs; null for no logs."
+  type        = object({ workspace_id = string })
+  default     = null
+}
+
 variable "tags" {
   description = "Tags of the account."
   type        = map(string)

@@ -122,3 +122,14 @@ run "soft_delete_cannot_be_turned_off" {
   }
   expect_failures = [var.soft_delete_days]
 }
+
+run "access_is_logged_on_request" {
+  command = plan
+  variables {
+    access_logs = { bucket = "audit" }
+  }
+  assert {
+    condition     = google_storage_bucket.this.logging[0].log_bucket == "audit"
+    error_message = "Expected usage logs."
+  }
+}

@@ -76,3 +76,21 @@ run "a_try_of_more_than_a_week_is_refused" {
   }
   expect_failures = [var.hours]
 }
+
+run "key_network_and_timer_region_reach_the_job" {
+  command = plan
+  variables {
+    kms_key       = "projects/p/locations/europe-north1/keyRings/r/cryptoKeys/k"
+    region        = "europe-north1"
+    timer_region  = "europe-west3"
+    vpc_connector = "projects/p/locations/europe-north1/connectors/c"
+  }
+  assert {
+    condition     = google_cloud_run_v2_job.this.template[0].template[0].encryption_key == var.kms_key && google_cloud_run_v2_job.this.template[0].template[0].vpc_access[0].connector == var.vpc_connector
+    error_message = "Expected the key and the connector."
+  }
+  assert {
+    condition     = google_cloud_scheduler_job.waker.region == "europe-west3" && strcontains(google_cloud_scheduler_job.waker.http_target[0].uri, "/europe-north1/")
+    error_message = "Expected only the timer to move."
+  }
+}

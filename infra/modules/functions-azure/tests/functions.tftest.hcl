@@ -553,3 +553,14 @@ run "without_alerts_the_timer_has_none" {
     error_message = "Expected no alert."
   }
 }
+
+run "the_app_joins_a_subnet" {
+  command = plan
+  variables {
+    subnet_id = "/subscriptions/00000000-0000-4000-8000-000000000000/resourceGroups/g/providers/Microsoft.Network/virtualNetworks/n/subnets/s"
+  }
+  assert {
+    condition     = azapi_resource.app.body.properties.virtualNetworkSubnetId == var.subnet_id
+    error_message = "Expected VNet integration."
+  }
+}

@@ -522,3 +522,51 @@ run "without_alerts_the_timer_has_none" {
     error_message = "Expected no alert."
   }
 }
+
+run "key_network_and_timer_region_reach_their_resources" {
+  command = plan
+  variables {
+    kms_key       = "projects/p/locations/europe-north1/keyRings/r/cryptoKeys/k"
+    region        = "europe-north1"
+    timer_region  = "europe-west3"
+    vpc_connector = "projects/p/locations/europe-north1/connectors/c"
+    trigger       = { bucket = "b" }
+  }
+  assert {
+    condition     = alltrue([for each in google_cloudfunctions2_function.this : each.kms_key_name == var.kms_key]) && google_artifact_registry_repository.images.kms_key_name == var.kms_key
+    error_message = "Expected the key on the functions and their images."
+  }
+  assert {
+    condition     = [for each in google_pubsub_topic.this : each.kms_key_name] == [var.kms_key, var.kms_key]
+    error_message = "Expected the key on both topics."
+  }
+  assert {
+    condition     = alltrue([for each in google_cloudfunctions2_function.this : each.service_config[0].vpc_connector == var.vpc_connector && each.service_config[0].vpc_connector_egress_settings == "ALL_TRAFFIC"])
+    error_message = "Expected all traffic to use the connector."
+  }
+  assert {
+    condition     = google_cloud_scheduler_job.timer.region == "europe-west3" && google_cloudfunctions2_function.this["on_timer"].location == "europe-north1"
+    error_message = "Expected only the timer to move."
+  }
+}
+
+run "a_second_repository_takes_the_builds" {
+  command = plan
+  variables {
+    kms_key        = "projects/p/locations/europe-west1/keyRings/r/cryptoKeys/k"
+    kms_repository = "second"
+  }
+  override_resource {
+    target          = google_artifact_registry_repository.encrypted[0]
+    override_during = plan
+    values          = { id = "repositories/second", name = "second" }
+  }
+  assert {
+    condition     = google_cloudfunctions2_function.this["on_timer"].build_config[0].docker_repository == "repositories/second" && output.kms_key == var.kms_key
+    error_message = "Expected builds in the repository with the key."
+  }
+  assert {
+    condition     = google_artifact_registry_repository_iam_member.build_encrypted[0].repository == "second" && google_artifact_registry_repository.images.repository_id == "fedbucket"
+    error_message = "Expected access to the second repository, and the first to stay."
+  }
+}

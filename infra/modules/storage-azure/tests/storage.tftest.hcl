@@ -178,3 +178,14 @@ run "a_fraction_of_a_day_for_old_versions_is_refused" {
   }
   expect_failures = [var.old_version_days]
 }
+
+run "access_is_logged_on_request" {
+  command = plan
+  variables {
+    access_logs = { workspace_id = "/subscriptions/00000000-0000-4000-8000-000000000000/resourceGroups/g/providers/Microsoft.OperationalInsights/workspaces/audit" }
+  }
+  assert {
+    condition     = endswith(azurerm_monitor_diagnostic_setting.access[0].target_resource_id, "/acct/blobServices/default") && toset(azurerm_monitor_diagnostic_setting.access[0].enabled_log[*].category) == toset(["StorageRead", "StorageWrite", "StorageDelete"])
+    error_message = "Expected logs of every access to blobs."
+  }
+}
