@@ -91,6 +91,11 @@ Run az logout, then az login with your second factor, and type the same command 
   ! grep -qE 'RequestDisallowedByAzure|constraints/gcp.resourceLocations' "$work/errors" ||
     stop "The region $region does not accept $account (it is closed to new customers, or a policy excludes it).
 Remove the trial, then start it in another region: $script $account REGION"
+  ! grep -qiE 'free ?trial' "$work/errors" ||
+    stop "A free trial account cannot run the functions. Upgrade it to pay-as-you-go, and type the same command again."
+  ! grep -q 'RedundancyConfigurationNotAvailableInRegion' "$work/errors" ||
+    stop "The region $region has no availability zones, which the storage needs.
+Remove the trial, then start it in another region: $script $account REGION"
   return 1
 }
 

@@ -19,6 +19,13 @@ check() {
     stop "You see no subscription $account. This lists those that you see: az account list --output table"
 }
 
+# Before 2.87, publishing repeats its health check for ever, because the app denies all requests.
+check_version() {
+  version=$(az version --query '"azure-cli"' --output tsv)
+  echo "$version" | awk -F. '{ exit !($1 * 1000 + $2 >= 2087) }' ||
+    stop "Expected the Azure CLI 2.87 or later, got $version, which never finishes publishing. Type: az upgrade"
+}
+
 upload() {
   az storage blob upload --auth-mode login --account-name "$1" --container-name data --name hospital-a.csv \
     --file "$work/made-up/data/hospital-a.csv" --overwrite --output none
@@ -32,6 +39,7 @@ if [ "${2:-}" = destroy ]; then
   say "Nothing stays but the services that were turned on."
   exit
 fi
+check_version
 choose_region "${2:-}"
 prepare
 logs="Application Insights client$suffix in the portal, table traces"

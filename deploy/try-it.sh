@@ -32,6 +32,15 @@ allow() {
   gcloud projects add-iam-policy-binding "$account" --member "$me" --role roles/storage.admin --condition None >/dev/null
 }
 
+check_scheduler() {
+  timer_region=${TF_VAR_timer_region:-$region}
+  gcloud services enable cloudscheduler.googleapis.com --project "$account"
+  # A service that was just enabled may not answer yet. Terraform then reports a wrong region.
+  offered=$(gcloud scheduler locations list --project "$account" --format 'value(locationId)') || offered=
+  [ -z "$offered" ] || echo "$offered" | grep -qxF "$timer_region" ||
+    stop "$timer_region has no Cloud Scheduler. Give the timer another region: TF_VAR_timer_region=$default_region $script $account $region"
+}
+
 export CLOUDSDK_CORE_DISABLE_PROMPTS=1 GOOGLE_CLOUD_QUOTA_PROJECT="$account" TF_VAR_project_id="$account"
 check
 if [ "${2:-}" = destroy ]; then
@@ -40,6 +49,7 @@ if [ "${2:-}" = destroy ]; then
   exit
 fi
 choose_region "${2:-}"
+check_scheduler
 prepare
 logs="gcloud functions logs read client-$suffix-on-object --gen2 --region $region --project $account"
 install

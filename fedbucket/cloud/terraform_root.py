@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from fedbucket.cloud.prerequisites import require_azure_cli
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import Count
@@ -62,6 +63,11 @@ class Root:
         path = self.folder / _RECORD
         record = Record.from_bytes(path.read_bytes(), str(path)) if path.exists() else None
         return record if record and record.side == side else None
+
+    def is_in_azure(self) -> bool:
+        """Return whether the root was written for Azure."""
+        record = self.read_record("parent") or self.read_record("client")
+        return record is not None and record.cloud == "azure"
 
     def check_fits(self, record: Record) -> None:
         """Raise SettingsError if the folder holds anything but a root for the same cloud, side and consortium."""
@@ -117,6 +123,8 @@ class Root:
 
     def apply(self, *, auto_approve: bool) -> None:
         """Run `terraform init` and `apply` in the terminal; raises SettingsError if either fails or is cancelled."""
+        if self.is_in_azure():
+            require_azure_cli()
         self._run("init")
         self._run("apply", *(["-auto-approve"] if auto_approve else []))
 

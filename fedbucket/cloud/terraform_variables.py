@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from fedbucket.cloud.prerequisites import require_scheduler
 from fedbucket.cloud.terraform_root import Record
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import ClientSettings
@@ -12,10 +13,11 @@ from fedbucket.exchange.stores.urls import in_bucket
 
 _UUID = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _EMAIL = r"[^@ :]+@[^@ ]+"
+_GOOGLE_REGION = (r"[a-z]+-[a-z]+[0-9]+", "a region, such as europe-west1")
 _FIXED = {  # by cloud: (variable, option, pattern, example)
     "gcp": (
         ("project_id", "--project", r"[a-z][a-z0-9-]{4,28}[a-z0-9]", "a project's id, such as hospital-a-fl"),
-        ("region", "--region", r"[a-z]+-[a-z]+[0-9]+", "a region, such as europe-west1"),
+        ("region", "--region", *_GOOGLE_REGION),
     ),
     "azure": (
         ("subscription_id", "--subscription", _UUID, "a subscription's id, as `az account show` prints it"),
@@ -41,6 +43,7 @@ class Placement:
     alert_emails: tuple[str, ...] = ()
     approvers: tuple[str, ...] = ()
     operators: tuple[str, ...] = ()
+    timer_region: str | None = None
 
 
 def merge_variables(
@@ -84,7 +87,19 @@ def merge_variables(
         added = [_check("--operator", each.lower(), *_APPROVER["azure"]) for each in placement.operators]
         variables["operators"] = sorted({*(existing.get("operators") or ()), *added})
         variables.setdefault("applier_is_operator", True)
-    return variables
+    return variables | _timer_variables(record, existing, placement)
+
+
+def _timer_variables(record: Record, existing: Mapping[str, Any], placement: Placement) -> dict[str, str]:
+    """Return the timer's region if one is given. A root that stays in its region is not checked again."""
+    if placement.timer_region:
+        if record.cloud != "gcp":
+            raise SettingsError("--timer-region", ["applies only to Google Cloud: leave it out"])
+        return {"timer_region": _check("--timer-region", placement.timer_region, *_GOOGLE_REGION)}
+    is_settled = existing.get("timer_region") or placement.region == existing.get("region")
+    if record.cloud == "gcp" and placement.region and not is_settled:
+        require_scheduler(placement.region)
+    return {}
 
 
 def data_variables(record: Record, data: str, encoder: str | None = None) -> dict[str, str]:

@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from fedbucket.cloud.prerequisites import AZURE_CLI
 from fedbucket.cloud.terraform_root import Cloud, Record, Root, Side
 from fedbucket.cloud.terraform_variables import Placement
 from fedbucket.exchange.settings import validate
@@ -25,6 +26,9 @@ PLACEMENT = (
     ),
     click.option("--project", "--subscription", "account", metavar="ID", help="Cloud: your project or subscription."),
     click.option("--region", metavar="NAME", help="Cloud: the region. It cannot be changed once storage exists."),
+    click.option(
+        "--timer-region", metavar="NAME", help="Google Cloud: the timer's region, if --region has no Cloud Scheduler."
+    ),
     click.option("--alert", "alert_emails", multiple=True, metavar="EMAIL", help="Cloud: who gets alerts. Repeatable."),
     click.option(
         "--operator",
@@ -59,11 +63,14 @@ class CloudOptions:
     requirements: Path | None = None
     libraries: Path | None = None
     encoders: bool = False
+    timer_region: str | None = None
 
     @property
     def placement(self) -> Placement:
         """The options that become Terraform variables."""
-        return Placement(self.account, self.region, self.alert_emails, self.approvers, self.operators)
+        return Placement(
+            self.account, self.region, self.alert_emails, self.approvers, self.operators, self.timer_region
+        )
 
     def choose_record(self, root: Root, side: Side, consortium: str) -> Record | None:
         """Return the record of the root that the command works on; None if it is not about a cloud deployment."""
@@ -88,6 +95,8 @@ class CloudOptions:
         if self.apply or self.auto_approve:
             root.apply(auto_approve=self.auto_approve)
         elif not self.finish:
+            if root.is_in_azure():
+                click.echo(f"Check `az version` first: before {AZURE_CLI[0]}.{AZURE_CLI[1]}, the apply never ends.")
             steps = [*root.list_commands(), f"{finishing} --finish"]
             click.echo("\n  ".join([f"Wrote {root.folder}. It is not applied yet. Review it, then run:", *steps]))
             return False

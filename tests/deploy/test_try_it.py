@@ -76,6 +76,8 @@ def test_a_trial_that_fails_says_what_is_left_and_the_same_command_goes_on(tmp_p
         ("try-it.sh", {"FAILS": "auth application-default"}, "Type: gcloud auth login --update-adc"),
         ("try-it.sh", {"FAILS": "projects describe"}, "You see no project of the id my-project."),
         ("try-it.sh", {"BILLING": "False"}, "Type: gcloud billing projects link my-project --billing-account ACCOUNT"),
+        ("try-it-azure.sh", {"AZ_VERSION": "2.86.0"}, "Type: az upgrade"),
+        ("try-it-azure.sh", {"AZ_VERSION": "2.9.1"}, "Type: az upgrade"),
         ("try-it-azure.sh", {"FAILS": "get-access-token"}, "Type: az login"),
         ("try-it-azure.sh", {"FAILS": "account show"}, "You see no subscription my-project."),
     ],
@@ -176,3 +178,23 @@ def test_the_service_agent_of_pubsub_is_created_before_terraform_grants_it_roles
     trial.run()
     created = next(at for at, call in enumerate(trial.calls) if "identity create --service pubsub" in call)
     assert created < min(at for at, call in enumerate(trial.calls) if " apply " in call)
+
+
+def test_a_region_without_cloud_scheduler_needs_another_for_the_timer(tmp_path):
+    trial = Trial(tmp_path)
+    assert "no Cloud Scheduler" in trial.run("europe-north1").stderr
+    assert not trial.work.exists()
+    assert trial.run("europe-north1", TF_VAR_timer_region="europe-west1").returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("error", "remedy"),
+    [
+        ("Free trial subscription is not supported", "pay-as-you-go"),
+        ("RedundancyConfigurationNotAvailableInRegion", "no availability zones"),
+    ],
+)
+def test_a_free_trial_or_a_region_without_zones_is_named_and_not_retried(error, remedy, tmp_path):
+    trial = Trial(tmp_path, "try-it-azure.sh")
+    assert remedy in trial.run(FAILS=" apply ", SAYS=error).stderr
+    assert "sleep 30" not in trial.calls

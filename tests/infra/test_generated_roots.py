@@ -62,6 +62,8 @@ def parties(tmp_path_factory):
     program = folder / "terraform"
     program.write_text(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-IS", terraform_stand_in.__file__])} "$@"\n')
     program.chmod(0o755)
+    (folder / "az").write_text("""#!/bin/sh\nprintf '{"azure-cli": "%s"}' "${AZ_VERSION:-2.87.0}"\n""")
+    (folder / "az").chmod(0o755)
     with emulation.gcs() as google, emulation.azure() as azure, pytest.MonkeyPatch.context() as patch:
         own = {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "STAND_IN_ACCOUNT": emulation.ACCOUNT}
         for name, value in {**google, **azure, **own}.items():
@@ -149,6 +151,9 @@ def test_a_new_task_changes_the_package_and_no_permission_and_keeps_its_earlier_
         ("lyon", "--finish --alert a@b.example", 2, "changes no deployment"),
         ("new", "--cloud gcp --region europe-west1", 1, "--project"),
         ("new", f"{GCP} --data rows.csv", 1, "gs://BUCKET/NAME"),
+        ("new", f"{GCP} --region europe-north1", 1, "Cloud Scheduler"),
+        ("new", f"{GCP} --timer-region Belgium", 1, "--timer-region"),
+        ("new", f"{AZURE} --timer-region europe-west1", 1, "only to Google Cloud"),
         ("new", "--finish", 2, "no Terraform root"),
     ],
 )
@@ -226,6 +231,24 @@ def test_a_region_can_be_corrected_until_storage_exists(parties):
         (parties.root / "typo/cloud/terraform.tfstate").write_text(json.dumps(state))
         parties.run("typo", f"invite --name renal --region us-east{status + 1}", status)
     assert variables(parties, "typo")["region"] == "us-east1"
+
+
+def test_the_timers_region_is_asked_for_once_and_kept(parties):
+    invite = f"invite --name renal {GCP} --region europe-north1"
+    assert "--timer-region" in parties.run("finland", invite, 1)
+    parties.run("finland", f"{invite} --timer-region europe-west3")
+    parties.run("finland", invite)
+    assert variables(parties, "finland")["timer_region"] == "europe-west3"
+
+
+@pytest.mark.parametrize(("version", "status"), [("2.86.0", 1), ("2.9.1", 1), ("unknown", 1), ("2.100.0", 0)])
+def test_nothing_is_applied_with_an_old_azure_cli(parties, monkeypatch, version, status):
+    monkeypatch.setenv("AZ_VERSION", version)
+    party = f"cli-{version.replace('.', '-')}"
+    make_bucket(f"az://{emulation.ACCOUNT}/{party}")
+    printed = parties.run(party, f"invite --name renal {AZURE} --auto-approve", status)
+    assert ("2.87 or later" in printed) == bool(status)
+    assert (parties.root / party / "cloud/stand-in.state").exists() != bool(status)
 
 
 def test_named_operators_and_whoever_applied_stay_operators(parties):
