@@ -19,7 +19,7 @@ case $call in
   "terraform "*" init "*) mkdir -p "$TF_DATA_DIR" && touch "$TF_VAR_folder/terraform.tfstate" ;;
   "gcloud config get-value account") echo me@hospital.example ;;
   "gcloud billing projects describe "*) echo "$BILLING" ;;
-  "gcloud scheduler locations list "*) printf '%s\n' europe-west1 europe-west3 europe-west4 us-central1 us-east1 ;;
+  "gcloud scheduler locations list "*) printf '%s\n' europe-west1 north1 south2 ;;
   "az version "*) echo "${AZ_VERSION:-2.87.0}" ;;
   "az account show "*" --query id "*) echo 00000000-0000-4000-8000-000000000000 ;;
   "python3 -m venv "*) mkdir -p "$3/bin" && ln -s "$STAND_INS/pip" "$3/bin/pip" ;;

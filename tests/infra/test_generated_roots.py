@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from string import Template
 from zipfile import ZipFile
 
 import pytest
@@ -18,6 +19,7 @@ from fedbucket.client.studies.tasks import list_approvable_files
 from fedbucket.cloud.member_package import AZURE_PIP_OPTIONS
 from fedbucket.cloud.terraform_cards import check_client_card
 from fedbucket.cloud.terraform_root import Root
+from fedbucket.deployment.client_side import side
 from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange.consortium import read_members
 from fedbucket.exchange.documents import sha256
@@ -27,6 +29,7 @@ from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.stores import open_store
 from tests.infra import terraform_stand_in
 from tests.infra.terraform import INFRA, blocks, text_of
+from tests.infra.test_deploy import blocks_under
 from tests.support.parties import Parties, write_table
 
 pytestmark = [
@@ -249,6 +252,40 @@ def test_nothing_is_applied_with_an_old_azure_cli(parties, monkeypatch, version,
     printed = parties.run(party, f"invite --name renal {AZURE} --auto-approve", status)
     assert ("2.87 or later" in printed) == bool(status)
     assert (parties.root / party / "cloud/stand-in.state").exists() != bool(status)
+
+
+@pytest.mark.parametrize("cloud", ["gcp", "azure"])
+def test_the_guides_rehearsal_ends_with_a_report(parties, cloud, tmp_path):
+    first, google, azure, *rest = blocks_under("Rehearse")
+    lines = [line for block in (first, google if cloud == "gcp" else azure, *rest) for line in block]
+    prefix = "gs://" if cloud == "gcp" else f"az://{emulation.ACCOUNT}/"
+    # The stand-in names buckets after the parties' folders, and the module's other tests have a parent and a lyon.
+    alone, party, parent = Parties(tmp_path), "office", f"{prefix}office"
+    data = f"{prefix}my-project-data" if cloud == "gcp" else f"{prefix}data"
+    for url in (parent, data, *(f"{prefix}metz-{each}" for each in ("state", "inbox", "approvals", "masking-keys"))):
+        make_bucket(url)
+    samples = INFRA.parent / "examples/diabetes/data"
+    open_store(data).create("rows.csv", (samples / "lyon.csv").read_bytes())
+    values = {"project": "my-project", "email": "me@example.org", "account": emulation.ACCOUNT, "parent": parent}
+    for line in lines:
+        typed = Template(line).safe_substitute(values, subscription=terraform_stand_in.UUID)
+        typed = typed.replace("lyon", "metz").replace("../parent", "../office").replace("--apply", "--auto-approve")
+        if typed.startswith("cd ../"):
+            party = typed.removeprefix("cd ../")
+        if not typed.startswith("fedbucket "):
+            continue
+        command = typed.removeprefix("fedbucket ").replace("pilot.csv", str(samples / "basel.csv"))
+        if command.startswith("join") and cloud == "azure":
+            command += f" --libraries {parties.root.parent / 'libraries'}"
+        if command.startswith("approve"):
+            command += f" --yes --fingerprint {read_members(open_store(parent), 'rehearsal').fingerprint}"
+        alone.run(party, command + (" --set rounds=3" if command.startswith("start") else ""))
+        for _ in range({"admit": 1, "start": 1, "approve": 12}.get(command.split()[0], 0)):
+            settings = {"FEDBUCKET_CLIENT": (tmp_path / "metz/client.toml").read_text()}
+            side(settings, tmp_path / "metz", tmp_path / "copies").sweep("timer")
+            alone.run("office", f"parent run --parent {parent} --once")
+    assert "finished" in alone.run("office", f"status --parent {parent} --study pilot")
+    assert (tmp_path / "metz/report.html").exists()
 
 
 def test_named_operators_and_whoever_applied_stay_operators(parties):
