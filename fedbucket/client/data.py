@@ -134,7 +134,7 @@ def mirror(
         only: the paths to download; every other file is then empty. None downloads all.
     """
     versions = sha256("\n".join(f"{local} {info.version}" for local, info in found.items()).encode())
-    home = cache / sha256(f"{store.url}/{name}{'' if only is None else ' (outline)'}".encode())
+    home = _copy_home(store, name, cache, is_outline=only is not None)
     copy = home / versions
     if not copy.exists():
         _copy(store, name, found, copy, cache, found if only is None else only)
@@ -142,6 +142,20 @@ def mirror(
             if other != copy:
                 shutil.rmtree(other, ignore_errors=True)  # another process may be removing it too
     return copy
+
+
+def list_copies(data: str, cache: Path, identities: Sequence[Identity] = ()) -> list[Path]:
+    """Return the folders in `cache` that hold copies of `data`."""
+    location = in_bucket(data)
+    if location is None or not any(cache.glob("*")):
+        return []
+    store = open_store(location[0], identities)
+    homes = (_copy_home(store, location[1], cache, is_outline) for is_outline in (False, True))
+    return [home for home in homes if home.exists()]
+
+
+def _copy_home(store: Store, name: str, cache: Path, is_outline: bool) -> Path:
+    return cache / sha256(f"{store.url}/{name}{' (outline)' if is_outline else ''}".encode())
 
 
 def _find(store: Store, name: str) -> dict[str, ObjectInfo]:

@@ -10,6 +10,7 @@ the ledger, before it is uploaded.
 """
 
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 
 from fedbucket.client import consent
@@ -38,10 +39,12 @@ from fedbucket.exchange.stores import exists, put
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.exchange.triggers.steps import Step, Steps, take_step
 
-__all__ = ["STEPS", "Client", "StudyTerms", "handle", "sweep", "sweep_federation", "train", "unmask"]
+__all__ = ["STEPS", "Client", "Observer", "StudyTerms", "handle", "sweep", "sweep_federation", "train", "unmask"]
 
 log = logging.getLogger(__name__)
 
+Observer = Callable[[Client, Agreement, bool], None]
+"""Receives each federation that was swept, and whether the client uploaded an answer."""
 
 STEPS: Steps[Client] = {
     keys.Ticket: Step("train", lambda client, key, _: _answer_ticket(client, key)),
@@ -133,7 +136,7 @@ def unmask(client: Client, federation: str, round_: int) -> keys.UnmaskAnswer | 
     return given
 
 
-def sweep(client: Client) -> None:
+def sweep(client: Client, observe: Observer = lambda *_: None) -> None:
     """Answer the newest model of every federation, unless it is answered or an attempt is still running.
 
     Raises:
@@ -143,7 +146,8 @@ def sweep(client: Client) -> None:
     failures: list[Exception] = []
     for agreement in client.settings.agreement:
         try:
-            sweep_federation(client, agreement, begun)
+            answer = sweep_federation(client, agreement, begun)
+            observe(client, agreement, answer is not None)
         except Exception as error:  # noqa: BLE001 - even a bug in one federation must not block the others
             failures.append(error)
     if failures:

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
+from fedbucket.deployment.job_polling import LONGEST_PAUSE
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.report.recorded import Recorded
@@ -182,6 +183,17 @@ class _Total:
                 self._note("clients", f"egress to {self._parent}", "GB", up, up * self._prices[there].egress)
         if self._timed:
             self._add_seconds(line["spans"], home)
+            if self._job is not None and line["spans"]:
+                self._add_waiting(line["spans"], self._job)
+
+    def _add_waiting(self, spans: Sequence[Any], job: Job) -> None:
+        """Add the time in which jobs poll: the rest of the round, and one pause for each of their steps."""
+        length = max(end for *_, end in spans) - min(start for *_, start, _ in spans)
+        for client, cloud in self._clouds.items():
+            own = [end - start for step, party, start, end in spans if party == client and step in _STEPS["client"]]
+            if own:
+                seconds = max(0.0, length - sum(own)) + len(own) * LONGEST_PAUSE
+                self._note("clients", "waiting", "job-seconds", seconds, seconds * self._price_job(cloud, job)[1])
 
     def _add_seconds(self, spans: Sequence[Any], home: Cloud) -> None:
         for step, client, start, end in spans:
@@ -189,8 +201,8 @@ class _Total:
                 memory, dollars = home.parent.gib, home.seconds(home.parent, end - start)
                 self._note("parent", step, "GiB-seconds", memory * (end - start), dollars)
             elif step in _STEPS["client"] and self._job is not None:
-                sized, per_second = self._price_job(self._clouds[client], self._job)
-                seconds = max(end - start, sized.idle_seconds)
+                _, per_second = self._price_job(self._clouds[client], self._job)
+                seconds = end - start
                 self._note("clients", step, "job-seconds", seconds, seconds * per_second)
             elif step in _STEPS["client"]:
                 cloud = self._prices[self._clouds[client]]

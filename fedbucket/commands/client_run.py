@@ -138,7 +138,7 @@ def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: P
         return _run_stand_alone(participation, pauses, watched, once, every)
     from fedbucket.consortium.member_loop import MemberLoop  # needs the extra "secure"
 
-    loop = MemberLoop(member_of(own, folder, str(client)), participate)
+    loop = MemberLoop(member_of(own, folder, str(client), data), participate)
     pacing = Pacing(every)
     while not watched.has_changed():
         loop.send_heartbeats()  # before a stand-alone federation reads data

@@ -2,6 +2,7 @@
 
 import textwrap
 from collections.abc import Iterator, Sequence
+from math import ceil
 from pathlib import Path
 
 from fedbucket.cloud.packaging import choose_variant
@@ -16,6 +17,7 @@ from fedbucket.commands.brief import (
 from fedbucket.consortium.liveness_text import describe_last_seen
 from fedbucket.consortium.preparation import PreparedStudy
 from fedbucket.consortium.trial_text import describe_privacy
+from fedbucket.deployment.job_polling import LONG_WAIT, LONGEST_PAUSE
 from fedbucket.exchange.consortium import Members
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings
@@ -23,7 +25,7 @@ from fedbucket.exchange.statement import list_subjects, privacy_statement
 from fedbucket.exchange.task_files import TaskFiles
 from fedbucket.learners.kinds import kind_of
 from fedbucket.operations import start as starting
-from fedbucket.wording import some
+from fedbucket.wording import count, some
 
 _LAST_SEEN = 87  # characters, which fill one line; warnings and `status` name the rest
 
@@ -47,6 +49,17 @@ def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
     if noise:
         yield from wrap(noise)
     yield from wrap(starting.describe_absences(settings))
+    yield from wrap(describe_duration(settings))
+
+
+def describe_duration(settings: FederationSettings) -> str:
+    """Return a rough duration. The parent knows neither the clients' computing time nor which of them use jobs."""
+    steps = settings.total_rounds * (2 if settings.secure_aggregation else 1)
+    return (
+        f"Duration once started: about {count(ceil(steps * LONGEST_PAUSE / 60), 'minute')} plus computing time, for "
+        f"{count(steps, 'step')} at an assumed {LONGEST_PAUSE} s each. A scheduled job adds up to "
+        f"{LONG_WAIT // 60} minutes by default, and before fedbucket 0.4.0 it does so at every step."
+    )
 
 
 def list_requirement_warnings(task: Path | None) -> list[Notice]:

@@ -21,12 +21,15 @@ from fedbucket.client.private_state import open_state
 from fedbucket.client.rounds import Client
 from fedbucket.client.studies.member import Member
 from fedbucket.client.studies.tasks import list_approvable_files
+from fedbucket.deployment.readiness import check_header
 from fedbucket.deployment.sites import SiteUpdates, has_encoder_libraries, load_encoder
+from fedbucket.deployment.table_copies import delete_unused_copies
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.probing import ProbeResponder
 from fedbucket.exchange.settings import Agreement, ClientSettings, client_from_environment
 from fedbucket.exchange.stores import open_store
 from fedbucket.exchange.triggers.dispatch import Side
+from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.learners.site import SiteAccess
 
@@ -80,7 +83,7 @@ def deployed(
     )
 
 
-def member_of(client: Client, folder: Path, source: str) -> Member:
+def member_of(client: Client, folder: Path, source: str, data: Path | None = None) -> Member:
     """Return `client` as a consortium member, with its approval and key stores. Arguments as for `deployed`."""
     settings = client.settings
     if settings.approvals is None or settings.masking_keys is None:
@@ -99,6 +102,7 @@ def member_of(client: Client, folder: Path, source: str) -> Member:
         has_encoders=has_encoder_libraries(),
         is_array_task=lambda task: not task_needs_torch(folder / task),
         load_encoder=partial(load_encoder, SiteAccess(settings, folder)),
+        check_header=partial(check_header, settings, folder, data),
     )
 
 
@@ -112,10 +116,18 @@ def side(environment: Mapping[str, str], folder: Path, data: Path) -> Side:
     settings = client_from_environment(environment)
     client = deployed(settings, folder, data, "FEDBUCKET_CLIENT", environment=environment)
     on_timer = replace(client, pace=pace_of_function(time.monotonic, settings.time_limit, settings.timer_limit))
-    return _side(client, on_timer, make_responder(client, time.time, environment, folder), folder)
+    return _side(
+        client, on_timer, make_responder(client, time.time, environment, folder), folder, data, lambda *_: None
+    )
 
 
-def job(environment: Mapping[str, str], folder: Path, data: Path, is_shutting_down: Callable[[], bool]) -> Side:
+def job(
+    environment: Mapping[str, str],
+    folder: Path,
+    data: Path,
+    is_shutting_down: Callable[[], bool],
+    observe: rounds.Observer = lambda *_: None,
+) -> Side:
     """Return the handlers of a cloud job, which sweeps like the functions' timer but has no time limit.
 
     If queue messages start the job, the queue in FEDBUCKET_QUEUE_URL is emptied first: a message only signals that
@@ -142,29 +154,49 @@ def job(environment: Mapping[str, str], folder: Path, data: Path, is_shutting_do
         polled_by="event" if queue else "timer",
         by_schedule="CLOUD_RUN_JOB" in environment,  # on Google Cloud, only a schedule starts a job
     )
-    return _side(client, client, own, folder)
+    return _side(client, client, own, folder, data, observe)
 
 
-def _side(client: Client, on_timer: Client, own: ProbeResponder, folder: Path) -> Side:
+def _side(
+    client: Client, on_timer: Client, own: ProbeResponder, folder: Path, data: Path, observe: rounds.Observer
+) -> Side:
     if client.settings.consortium:
         from fedbucket.client.studies import relay  # stand-alone federations may lack the extra "secure"
 
-        member = member_of(client, folder, "FEDBUCKET_CLIENT")
-        return Side(
+        member = member_of(client, folder, "FEDBUCKET_CLIENT", data)
+        handlers = Side(
             client=client.settings.id,
             bucket=client.settings.inbox,
             handle=partial(relay.handle, member),
-            sweep=lambda _: relay.sweep(replace(member, client=on_timer)),
+            sweep=lambda _: relay.sweep(replace(member, client=on_timer), observe),
             responder=own,
             send_heartbeats=partial(relay.send_heartbeats, member),
         )
-    return Side(
+        return _with_clean_up(handlers, partial(delete_unused_copies, client, member, data))
+    handlers = Side(
         client=client.settings.id,
         bucket=client.settings.inbox,
         handle=lambda event: rounds.handle(client, event),
-        sweep=lambda _: rounds.sweep(on_timer),
+        sweep=lambda _: rounds.sweep(on_timer, observe),
         responder=own,
     )
+    return _with_clean_up(handlers, partial(delete_unused_copies, client, None, data))
+
+
+def _with_clean_up(handlers: Side, clean_up: Callable[[], None]) -> Side:
+    """Clean up in both handlers, because events and the timer may run on different instances."""
+
+    def handle(event: ObjectCreated) -> None:
+        clean_up()  # first: it makes room for this study's table
+        handlers.handle(event)
+
+    def sweep(firing: str) -> None:
+        try:
+            handlers.sweep(firing)
+        finally:
+            clean_up()  # last: the sweep closes the studies that have ended
+
+    return replace(handlers, handle=handle, sweep=sweep)
 
 
 def open_key(folder: Path, environment: Mapping[str, str], agreement: Agreement) -> "X25519PrivateKey":

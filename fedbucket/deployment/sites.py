@@ -72,3 +72,7 @@ class SiteUpdates:
         except TaskError:
             self._sites = {}  # the task's file may be fixed before the next attempt
             raise
+
+    def close_sites(self, data: str) -> None:
+        """Free the rows that were read from `data`."""
+        self._sites = {key: site for key, site in self._sites.items() if site.access.client.data != data}

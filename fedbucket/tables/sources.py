@@ -146,6 +146,15 @@ def read_names(source: str | Path) -> list[str]:
     return names + [name for name in _partitions(path, shard) if name not in names]
 
 
+def require_header(source: str | Path, wanted: Sequence[str]) -> None:
+    """Raise TaskError unless every shard has each wanted column once, as `read_raw` requires."""
+    path, declared = Path(source), declaration_of(source)
+    for shard in list_shards(path):
+        names = open_file(shard, declared).names
+        partitions = [name for name in _partitions(path, shard) if name not in names]
+        _require_columns(shard, [*names, *partitions], wanted, declared)
+
+
 def locate_columns(names: Sequence[str], wanted: Sequence[str], declared: FileFormat) -> dict[str, list[int]]:
     """Return the positions in a header of each wanted column. An exact match takes precedence over a folded one."""
     exact: dict[str, list[int]] = {}

@@ -89,7 +89,7 @@ def test_the_timers_function_may_have_more_time_and_shows_as_often_that_it_is_al
 ):
     paces = []
     monkeypatch.setattr(rounds, "handle", lambda client, _: paces.append(client.pace))
-    monkeypatch.setattr(rounds, "sweep", lambda client: paces.append(client.pace))
+    monkeypatch.setattr(rounds, "sweep", lambda client, _: paces.append(client.pace))
     toml = f'id = "alder"\ndata = "own.npz"\nstate = "{tmp_path.as_uri()}"\ntime_limit = "9m"\n'
     for more in ("", 'timer_limit = "1800s"\n'):
         functions = side({"FEDBUCKET_CLIENT": toml + more}, tmp_path, tmp_path)

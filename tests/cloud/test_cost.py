@@ -142,3 +142,9 @@ def test_a_job_without_a_price_is_refused_and_not_counted_as_free(run: Path, pri
     assert "gcp.job: is missing" in said("cost", run, "--job", "cpu", "--prices", prices, status=1)
     assert "azure.job.gpu_second: is missing" in said("cost", run, "--job", "gpu", status=1)
     assert "--job" in said("cost", run, "--job-every", 5, status=2)
+
+
+def test_a_job_pays_while_it_waits_for_the_next_step(run: Path) -> None:
+    """The parent aggregates for 100 s, and a poll may come 15 s later."""
+    in_gcp, in_azure = 4 * 0.000018 + 16 * 0.000002, 4 * 0.000024 + 8 * 0.000003
+    assert dollars(run, "--job", "cpu")["clients", "waiting"] == pytest.approx(115 * (in_gcp + in_azure))

@@ -104,6 +104,7 @@ def test_try_now_retries_a_failure_that_no_file_shows(folders, alder, rows, monk
 def test_a_deployed_members_console_shows_that_its_function_has_failed(folders):
     folders.start(table=COUNT, rounds=1)
     folders.approve("alder"), folders.approve("birch")
+    folders.step()
     (folders.root / "birch/rows.csv").unlink()
     with pytest.raises(ExceptionGroup):
         folders.step(3)

@@ -25,6 +25,7 @@ class Member:
         is_array_task: returns whether a path of `list_tasks` is a NumPy task, which needs no torch.
         has_encoders: whether it has the libraries of the extra "encoders".
         load_encoder: loads and checks a study's pretrained encoder, or raises.
+        check_header: raises unless a study's table exists and has the agreed columns.
         folder: the base of the relative paths in its settings.
         heartbeats: shows the parent that the member runs, and with which version.
     """
@@ -40,6 +41,7 @@ class Member:
     load_encoder: Callable[[FederationSettings], None] = lambda _: None
     heartbeats: HeartbeatSender = field(default_factory=HeartbeatSender)
     folder: Path = field(default_factory=Path)
+    check_header: Callable[[FederationSettings], None] = lambda _: None
 
     @property
     def id(self) -> str:

@@ -73,7 +73,7 @@ def send_heartbeats(member: Member) -> None:
             member.heartbeats.send(member.open_parent(membership.name), membership.name, member.id, member.clock())
 
 
-def sweep(member: Member) -> None:
+def sweep(member: Member, observe: rounds.Observer = lambda *_: None) -> None:
     """Advance every stand-alone federation and every study; raises an ExceptionGroup if some failed."""
     started = member.client.pace.clock()
     failures: list[Exception] = []
@@ -92,7 +92,8 @@ def sweep(member: Member) -> None:
     for client in (member.client, *running):
         for agreement in client.settings.agreement:
             with collect_failures(failures):
-                rounds.sweep_federation(client, agreement, started)
+                answer = rounds.sweep_federation(client, agreement, started)
+                observe(client, agreement, answer is not None)
     if failures:
         raise ExceptionGroup("sweep", failures)
 
@@ -253,13 +254,14 @@ def _send_decision(member: Member, federation: str, decide: Callable[[], Decisio
 
 
 def _decide(member: Member, settings: FederationSettings, approval: Approval) -> Decision:
-    """Return the signed decision. Before "ready", an encoder is loaded, the cost reserved and a masking key made."""
+    """Return the signed decision. Before "ready", table and encoder are checked, the cost reserved and a key made."""
     check_approval(member, settings, approval)
     answer, masking_key = approval.answer, None
     if answer == "ready" and departure_reason(member, settings.name, approval):
         answer = "declined"
     if answer == "ready":
         require_version(member.state, settings.name)
+        member.check_header(settings)  # first: a missing table must not be bound as one without a query
         require_bound_table(member, settings)
         study_settings(member, settings, find_task(installed_here(member), settings), approval.other_budget)
         if settings.guarantee is not None:

@@ -1,4 +1,4 @@
-# Training as a job: a container that polls once, answers the open rounds and exits. It may train for days, and on a
+# Training as a job: a container that answers rounds while a study makes progress. It may train for days, and on a
 # GPU.
 
 data "azurerm_client_config" "this" {}
@@ -11,6 +11,9 @@ locals {
   # Every poll is billed, including its GPU, and with tickets it rarely finds work.
   schedule = coalesce(var.schedule, var.queue == null ? "*/30 * * * *" : "0 */2 * * *")
   once     = { parallelism = 1, replicaCompletionCount = 1 }
+  # An execution polls until the next one is due, and stops a minute before its own time limit.
+  interval_minutes = try(tonumber(regex("^[*]/([0-9]+) ", local.schedule)[0]), 60 * regex("^[0-9]+ [*]/([0-9]+) ", local.schedule)[0], can(regex("^[0-9]+ [*] ", local.schedule)) ? 60 : startswith(local.schedule, "* ") ? 1 : 30)
+  poll_seconds     = max(0, floor(min(60 * local.interval_minutes, var.hours * 3600 - 60)))
   # A job has only one trigger, so there are two jobs with the same image.
   triggers = merge(
     { timer = { triggerType = "Schedule", scheduleTriggerConfig = merge(local.once, { cronExpression = local.schedule }) } },
@@ -89,6 +92,8 @@ resource "azapi_resource" "job" {
           env = concat(
             [{ name = "FEDBUCKET_CLIENT", value = var.settings }],
             [{ name = "AZURE_CLIENT_ID", value = var.identity.client_id }], # selects the identity for the SDK
+            # With tickets, their job does the polling.
+            [{ name = "FEDBUCKET_POLL_SECONDS", value = tostring(each.key == "timer" && var.queue != null ? 0 : local.poll_seconds) }],
             [for name, secret in local.secrets : { name = name, secretRef = secret }],
             # The queue that the job empties, because its messages would otherwise restart the job.
             each.key == "ticket" ? [{ name = "FEDBUCKET_QUEUE_URL", value = var.queue.url }] : [],

@@ -1,5 +1,11 @@
-# Training as a job: a container that polls once, answers the open rounds and exits. It may train for a week, and on a
+# Training as a job: a container that answers rounds while a study makes progress. It may train for a week, and on a
 # GPU.
+
+locals {
+  # An execution polls until the next one is due, and stops a minute before its own time limit.
+  interval_minutes = try(tonumber(regex("^[*]/([0-9]+) ", var.schedule)[0]), 60 * regex("^[0-9]+ [*]/([0-9]+) ", var.schedule)[0], can(regex("^[0-9]+ [*] ", var.schedule)) ? 60 : startswith(var.schedule, "* ") ? 1 : 30)
+  poll_seconds     = max(0, floor(min(60 * local.interval_minutes, var.hours * 3600 - 60)))
+}
 
 resource "google_cloud_run_v2_job" "this" {
   project             = var.project_id
@@ -21,6 +27,10 @@ resource "google_cloud_run_v2_job" "this" {
         env {
           name  = "FEDBUCKET_CLIENT"
           value = var.settings
+        }
+        env {
+          name  = "FEDBUCKET_POLL_SECONDS"
+          value = tostring(local.poll_seconds)
         }
         dynamic "env" {
           for_each = var.secrets

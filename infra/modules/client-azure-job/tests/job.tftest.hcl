@@ -24,7 +24,7 @@ variables {
 run "it_trains_as_the_client_and_goes_on_after_a_pause" {
   command = plan
   assert {
-    condition     = alltrue([for each in azapi_resource.job : each.identity[0].identity_ids == tolist(["/subscriptions/00000000-0000-4000-8000-000000000000/resourceGroups/g/providers/Microsoft.ManagedIdentity/userAssignedIdentities/identity"])]) && { for each in azapi_resource.job["timer"].body.properties.template.containers[0].env : each.name => each.value } == { FEDBUCKET_CLIENT = "id = \"clinic-b\"", AZURE_CLIENT_ID = "33333333-3333-4333-8333-333333333333" }
+    condition     = alltrue([for each in azapi_resource.job : each.identity[0].identity_ids == tolist(["/subscriptions/00000000-0000-4000-8000-000000000000/resourceGroups/g/providers/Microsoft.ManagedIdentity/userAssignedIdentities/identity"])]) && { for each in azapi_resource.job["timer"].body.properties.template.containers[0].env : each.name => each.value } == { FEDBUCKET_POLL_SECONDS = "0", FEDBUCKET_CLIENT = "id = \"clinic-b\"", AZURE_CLIENT_ID = "33333333-3333-4333-8333-333333333333" }
     error_message = "Expected the client's own identity and settings."
   }
   assert {
@@ -49,7 +49,7 @@ run "a_ticket_starts_one_execution_by_identity_which_removes_the_message" {
     error_message = "Expected the length of the queue to decide, read by the client's identity, with no secret."
   }
   assert {
-    condition     = contains(azapi_resource.job["ticket"].body.properties.template.containers[0].env, { name = "FEDBUCKET_QUEUE_URL", value = "https://clinicbhost.queue.core.windows.net/objects" })
+    condition     = contains(azapi_resource.job["ticket"].body.properties.template.containers[0].env, { name = "FEDBUCKET_POLL_SECONDS", value = "7200" }) && contains(azapi_resource.job["ticket"].body.properties.template.containers[0].env, { name = "FEDBUCKET_QUEUE_URL", value = "https://clinicbhost.queue.core.windows.net/objects" })
     error_message = "Expected the job to know whose messages it removes: else they start it for ever."
   }
 }

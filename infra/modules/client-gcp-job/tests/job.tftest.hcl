@@ -17,7 +17,7 @@ variables {
 run "it_trains_as_the_client_and_goes_on_after_a_pause" {
   command = plan
   assert {
-    condition     = google_cloud_run_v2_job.this.template[0].template[0].service_account == "run@p.iam.gserviceaccount.com" && one(google_cloud_run_v2_job.this.template[0].template[0].containers[0].env).name == "FEDBUCKET_CLIENT"
+    condition     = google_cloud_run_v2_job.this.template[0].template[0].service_account == "run@p.iam.gserviceaccount.com" && { for each in google_cloud_run_v2_job.this.template[0].template[0].containers[0].env : each.name => each.value } == { FEDBUCKET_CLIENT = var.settings, FEDBUCKET_POLL_SECONDS = "1800" }
     error_message = "Expected the client's own identity and settings."
   }
   assert {
@@ -92,5 +92,17 @@ run "key_network_and_timer_region_reach_the_job" {
   assert {
     condition     = google_cloud_scheduler_job.waker.region == "europe-west3" && strcontains(google_cloud_scheduler_job.waker.http_target[0].uri, "/europe-north1/")
     error_message = "Expected only the timer to move."
+  }
+}
+
+run "polling_ends_before_the_time_limit" {
+  command = plan
+  variables {
+    schedule = "0 */6 * * *"
+    hours    = 2
+  }
+  assert {
+    condition     = local.interval_minutes == 360 && local.poll_seconds == 7140
+    error_message = "Expected polling to end a minute before the limit."
   }
 }

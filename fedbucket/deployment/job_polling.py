@@ -1,0 +1,65 @@
+"""How long one execution of a container job keeps polling.
+
+An execution polls at most until the next scheduled one starts, so they do not pile up. After an answer it waits long
+enough to meet another member's job on the default schedule, whatever the offset between the two.
+"""
+
+from collections.abc import Callable, Mapping
+from math import ceil
+
+from fedbucket.client.context import Client
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.public import newest_model
+from fedbucket.exchange.settings import Agreement
+from fedbucket.exchange.stores import exists
+
+SHORT_WAIT = 180
+"""Seconds to wait for the first step of a running study, and for any step where tickets start executions."""
+LONG_WAIT = 1800
+"""Seconds to wait for the next step after an answer: the interval of the default schedule."""
+LONGEST_PAUSE = 15
+"""Seconds between two polls, at most."""
+
+_LIMIT = "FEDBUCKET_POLL_SECONDS"
+
+
+class JobPolling:
+    """Repeats a job's sweep while a study progresses. Raises SettingsError for an invalid FEDBUCKET_POLL_SECONDS."""
+
+    def __init__(
+        self, environment: Mapping[str, str], clock: Callable[[], float], sleep: Callable[[float], None]
+    ) -> None:
+        is_in_cloud = "CLOUD_RUN_JOB" in environment or "CONTAINER_APP_JOB_NAME" in environment
+        limit = environment.get(_LIMIT, str(LONG_WAIT if is_in_cloud else 0))
+        if not limit.isdecimal():
+            raise SettingsError(_LIMIT, [f"expected whole seconds, such as {LONG_WAIT}, got {limit!r}"])
+        self._clock, self._sleep = clock, sleep
+        self._wait_after_answer = SHORT_WAIT if environment.get("FEDBUCKET_QUEUE_URL") else LONG_WAIT
+        self._active_at = clock()
+        self._ends_at = self._active_at + int(limit)
+        self._wait = SHORT_WAIT
+        self._is_running = False
+
+    def observe(self, client: Client, agreement: Agreement, has_answered: bool) -> None:
+        """Note the outcome of one federation's sweep."""
+        if has_answered:
+            self._active_at, self._wait = self._clock(), self._wait_after_answer
+            self._is_running = True
+        elif not self._is_running:
+            parent, name = client.open_parent(agreement), agreement.federation
+            self._is_running = not exists(parent, str(keys.Finished(name))) and newest_model(parent, name) is not None
+
+    def run(self, sweep: Callable[[], None], is_shutting_down: Callable[[], bool]) -> None:
+        """Call `sweep`, which reports to `observe`, at least once. Its errors end the execution."""
+        while True:
+            self._is_running = False
+            sweep()
+            now = self._clock()
+            pause = min(LONGEST_PAUSE, ceil(1 + (now - self._active_at) / 4))
+            if not self._is_running or now + pause > min(self._ends_at, self._active_at + self._wait):
+                return
+            for _ in range(pause):
+                self._sleep(1)
+                if is_shutting_down():
+                    return

@@ -1,0 +1,52 @@
+"""The check of a member's table before it answers "ready". The parent sees the outcome, so no row is parsed."""
+
+import os
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from fedbucket.client.bucket_images import DigestCache, locate_images
+from fedbucket.client.data import client_source
+from fedbucket.client.table_choice import select_table
+from fedbucket.exchange.errors import NotFound, TaskError
+from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table
+from fedbucket.tables.image_folders import find_manifest
+from fedbucket.tables.reading import describe_missing, read_column_names
+from fedbucket.tables.sources import require_header
+
+
+def check_header(client: ClientSettings, folder: Path, cache: Path | None, settings: FederationSettings) -> None:
+    """Raise TaskError unless the study's table exists and has the agreed columns.
+
+    Args:
+        cache: where a table from a bucket stays for the rounds; None deletes the copy at once.
+    """
+    if settings.table is None:
+        return
+    own = select_table(client, settings)
+    try:
+        with TemporaryDirectory() as scratch:
+            _check_table(own, folder, cache or Path(scratch), settings, settings.table)
+    except (NotFound, TaskError) as error:
+        raise TaskError(
+            f"{own.id} is not ready for {settings.name}, because it cannot use its table {own.data}: {error}. It was "
+            "not charged. Restore the table, or leave the study with `fedbucket withdraw`"
+        ) from error
+
+
+def _check_table(own: ClientSettings, folder: Path, cache: Path, settings: FederationSettings, table: Table) -> None:
+    if table.encoder is not None and table.encoder.reads == "image":
+        source = locate_images(folder, own, cache, DigestCache(None, settings.name), lambda *_: None)
+        if Path(source).is_dir() and find_manifest(Path(source)) is None:
+            return  # there is no header, and each file is a row
+    else:
+        source = client_source(folder, own, cache)
+    has_own_task = settings.study is not None and settings.study.task_sha256 is not None
+    if has_own_task and not os.path.exists(source):  # noqa: PTH110 - it accepts text that is too long for a path
+        return  # the task may interpret any text
+    if table.version != 1:
+        require_header(source, table.read_columns)
+        return
+    names = read_column_names(Path(source))
+    missing = [name for name in table.read_columns if name not in names]
+    if missing:
+        raise TaskError(describe_missing(missing, names))

@@ -1,0 +1,63 @@
+"""When an execution of a job ends, on a simulated clock."""
+
+from math import inf
+from types import SimpleNamespace
+
+import pytest
+
+from fedbucket.deployment.job_polling import JobPolling
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.settings import Agreement
+from fedbucket.exchange.stores import open_store
+
+SCHEDULED = {"CLOUD_RUN_JOB": "job"}
+
+
+def execute(folder, environment, due, is_finished=False, stopped_at=inf):
+    """Return how long an execution lasts, and how many of the steps that are `due` (seconds) it leaves."""
+    parent, slept, steps = open_store(folder.as_uri()), [], list(due)
+    parent.create(str(keys.Model("study", 0)), b"model")
+    if is_finished:
+        parent.create(str(keys.Finished("study")), b"{}")
+    polling = JobPolling(environment, lambda: sum(slept), slept.append)
+    client = SimpleNamespace(open_parent=lambda _: parent)
+
+    def sweep():
+        is_due = bool(steps) and steps[0] <= sum(slept)
+        if is_due:
+            steps.pop(0)
+        polling.observe(client, Agreement(federation="study", task="table"), is_due)
+
+    polling.run(sweep, lambda: sum(slept) >= stopped_at)
+    return sum(slept), len(steps)
+
+
+@pytest.mark.parametrize(
+    ("environment", "due", "seconds", "left"),
+    [
+        pytest.param(SCHEDULED, [], 180, 0, id="a stalled study"),
+        pytest.param(SCHEDULED, [90, 100], 1800, 0, id="another job starts more slowly"),
+        pytest.param(SCHEDULED, [0, 1740, 1900], 1800, 1, id="another job starts 29 minutes later"),
+        pytest.param({"FEDBUCKET_POLL_SECONDS": "7200"}, [0], 1800, 0, id="the idle wait is bounded"),
+        pytest.param(SCHEDULED | {"FEDBUCKET_QUEUE_URL": "queue"}, [0, 600], 180, 1, id="tickets"),
+        pytest.param({}, [0, 0], 0, 1, id="outside a cloud"),
+    ],
+)
+def test_an_execution_waits_within_its_limits(tmp_path, environment, due, seconds, left):
+    lasted, unanswered = execute(tmp_path, environment, due)
+    assert seconds - 15 <= lasted <= seconds
+    assert unanswered == left
+
+
+def test_it_does_not_wait_without_a_running_study(tmp_path):
+    assert execute(tmp_path, SCHEDULED, [], is_finished=True) == (0, 0)
+
+
+def test_a_shutdown_ends_the_wait_within_a_second(tmp_path):
+    assert execute(tmp_path, SCHEDULED, [0], stopped_at=100) == (100, 0)
+
+
+def test_an_invalid_limit_is_named(tmp_path):
+    with pytest.raises(SettingsError, match="whole seconds"):
+        execute(tmp_path, {"FEDBUCKET_POLL_SECONDS": "1h"}, [])
