@@ -1,10 +1,13 @@
 """Checks for what would stop a first deployment halfway, after its storage exists."""
 
 import json
+import logging
 import shutil
 import subprocess
 
 from fedbucket.exchange.errors import SettingsError
+
+log = logging.getLogger(__name__)
 
 AZURE_CLI = (2, 87)
 """Older versions repeat the health check of `config-zip` for ever, because the app denies all requests."""
@@ -19,10 +22,11 @@ _SCHEDULER_REGIONS = {
     "southamerica": "east1",
     "us": "central1 east1 east4 west1 west2 west3 west4",
 }
+_WITHOUT_SCHEDULER = {"europe-north1"}
 
 
 def require_scheduler(region: str) -> None:
-    """Raise SettingsError unless a Google Cloud region is known to have Cloud Scheduler."""
+    """Raise SettingsError for a Google Cloud region without Cloud Scheduler, and warn of one that may lack it."""
     area, _, place = region.partition("-")
     places = _SCHEDULER_REGIONS.get(area, "").split()
     if place not in places:
@@ -31,7 +35,9 @@ def require_scheduler(region: str) -> None:
             f"{region} is not known to have Cloud Scheduler, which runs the timer. Add --timer-region with a region "
             f"that `gcloud scheduler locations list` shows, such as {nearby}. Data and functions stay in {region}"
         )
-        raise SettingsError("--region", [problem])
+        if region in _WITHOUT_SCHEDULER:
+            raise SettingsError("--region", [problem])
+        log.warning("warning: %s", problem)
 
 
 def require_azure_cli() -> None:

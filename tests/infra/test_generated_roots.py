@@ -17,6 +17,7 @@ import emulation
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.studies.tasks import list_approvable_files
 from fedbucket.cloud.member_package import AZURE_PIP_OPTIONS
+from fedbucket.cloud.prerequisites import require_scheduler
 from fedbucket.cloud.terraform_cards import check_client_card
 from fedbucket.cloud.terraform_root import Root
 from fedbucket.deployment.client_side import side
@@ -399,3 +400,8 @@ PLANS = {  # by party: what the mocks lack, and what the plan must show
         f'{_IS_MEMBER} && strcontains(output.settings, "[[identity]]")',
     ),
 }
+
+
+def test_a_region_that_may_have_cloud_scheduler_is_not_refused(caplog):
+    require_scheduler("europe-west9")
+    assert "--timer-region" in caplog.text
