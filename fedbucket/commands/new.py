@@ -27,9 +27,8 @@ from fedbucket.scaffold.templates import DP_SGD, FULL_BATCH, TEMPLATES
 from fedbucket.scaffold.trial_sites import OneTable, SiteData
 from fedbucket.tables.progress import show_reading
 
-_FLAGS = {field: f"--{field}" for field in ("model", "target", "person", "include", "noun", "sites")} | {
-    "site": "--site-column"
-}
+_FLAGS = {field: f"--{field}" for field in ("model", "target", "person", "include", "noun", "sites")}
+_FLAGS["site"] = "--site-column"
 _FLAGS |= {"is_private": "--no-privacy", "labels": "--label", "units": "--unit", "masked": "--secure-aggregation"}
 _KINDS = RequestOptions(lambda request_class: request_class.options, _FLAGS)
 _DATA = [
@@ -168,16 +167,7 @@ def command(
     )
     if first is None and (needs_tables or (cards and (epsilon or no_privacy))):
         raise click.UsageError("expected tables behind --from: fedbucket new NAME --from a.csv b.csv")
-    if sum(each is not None for each in (first, cards, template)) > 1:
-        raise click.UsageError("expected one of --from, --template and --deployed")
-    if mechanism and (first is not None or cards is not None):
-        raise click.UsageError("--mechanism applies to a task: leave out --from and --deployed")
-    if sites and cards is not None:
-        raise click.UsageError("the cards of --deployed name the sites: leave out --sites")
-    if masked is not None and first is None:
-        raise click.UsageError("--secure-aggregation and --no-secure-aggregation need --from or --weights")
-    if mechanism and epsilon is None:
-        raise click.UsageError("--mechanism needs --epsilon")
+    _check_source_options(click.get_current_context().params)
     with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
         if first is not None:
             scope = Scope(
@@ -198,6 +188,21 @@ def command(
             chosen = TEMPLATES[template] if template else None
             new_federation(path, chosen, epsilon, mechanism, sites or DEFAULT_SITES)
             echo_lines(format_task_study(path / "federation.toml", chosen))
+
+
+def _check_source_options(given: dict[str, Any]) -> None:
+    """Raise UsageError for an option that does not apply to tables, a template or cards, whichever were given."""
+    first, cards, mechanism = given["first"], given["cards"], given["mechanism"]
+    if sum(each is not None for each in (first, cards, given["template"])) > 1:
+        raise click.UsageError("expected one of --from, --template and --deployed")
+    if mechanism and (first is not None or cards is not None):
+        raise click.UsageError("--mechanism applies to a task: leave out --from and --deployed")
+    if given["sites"] and cards is not None:
+        raise click.UsageError("the cards of --deployed name the sites: leave out --sites")
+    if given["masked"] is not None and first is None:
+        raise click.UsageError("--secure-aggregation and --no-secure-aggregation need --from or --weights")
+    if mechanism and given["epsilon"] is None:
+        raise click.UsageError("--mechanism needs --epsilon")
 
 
 def _choose_tables(files: list[Path | str], site_column: str | None, sites: int | None) -> SiteData:

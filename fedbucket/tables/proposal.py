@@ -121,14 +121,7 @@ def propose(
         content |= {"learned": [], "columns": {target: without_range(target_column)} | inputs}
     _order_levels(sites, content["columns"], target)
     rare = sorted(classes.words.keys() - target_column["levels"]) if is_class else ()
-    doubts_by_column = {name: describe_doubt(each) for name, each in counts.items()}
-    doubtful = {name: doubt for name, doubt in doubts_by_column.items() if doubt}
-    for name in features:
-        if is_measurement(name, counts[name], len(files)) and not COUNTED.search(name):
-            doubtful[name] = "is taken for a count: if it is an identifier, move it to `ignore`"
-    for name, column in content["columns"].items():
-        if doubts := [*filter(None, [doubtful.get(name)]), *sites.list_doubts(name, column["kind"])]:
-            doubtful[name] = "; it also ".join(doubts)
+    doubtful = _list_doubts(sites, counts, content["columns"])
     if seeks_person and person is None:
         doubtful |= describe_repeated_identifiers(sites, list(ignored))
     levels = {
@@ -137,6 +130,19 @@ def propose(
     table = validate(Table, content | ({"person": person} if person else {}), str(files[0]))
     rare_levels = {name: len(left_out) for name, left_out in levels.items() if left_out}
     return Proposal(table, ignored | sites.partial, rare, classes.absent, doubtful, rare_levels, persons)
+
+
+def _list_doubts(sites: Sites, counts: Mapping[str, Seen], columns: Mapping[str, dict[str, Any]]) -> dict[str, str]:
+    """Return why each column may be misread. `counts` are those of the possible inputs."""
+    doubts_by_column = {name: describe_doubt(each) for name, each in counts.items()}
+    doubtful = {name: doubt for name, doubt in doubts_by_column.items() if doubt}
+    for name in filter(counts.__contains__, columns):
+        if is_measurement(name, counts[name], len(sites.files)) and not COUNTED.search(name):
+            doubtful[name] = "is taken for a count: if it is an identifier, move it to `ignore`"
+    for name, column in columns.items():
+        if doubts := [*filter(None, [doubtful.get(name)]), *sites.list_doubts(name, column["kind"])]:
+            doubtful[name] = "; it also ".join(doubts)
+    return doubtful
 
 
 def _propose_input(sites: Sites, name: str, counts: Seen, is_coded: bool) -> dict[str, Any] | str:
