@@ -18,6 +18,7 @@ from fedbucket.wording import sentence
 _NOTES = (
     "Each site's estimate is from the same model, fitted to its own rows. The random-effects summary allows the true "
     "effect to differ between sites, and the joint model does not.",
+    "The summary's interval can be too narrow if one site dominates, or if many sites have few events each.",
     "I² is the share of the variation between sites that chance does not explain. With few sites it is uncertain.",
 )
 
