@@ -10,11 +10,11 @@ import click
 from fedbucket.exchange.errors import FedbucketError, RequestError
 from fedbucket.exchange.settings.models import MODELS
 from fedbucket.exchange.visible import visible
-from fedbucket.learners.kinds import REQUESTS, request_named
+from fedbucket.learners.kinds import list_request_classes, request_named
 from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 
-REQUEST_CLASSES = tuple(dict.fromkeys(request_named(model) for model in (None, *REQUESTS)))
+REQUEST_CLASSES = list_request_classes()
 _SELECTED = {option.selects for each in REQUEST_CLASSES for option in (*each.options, *each.study_options)}
 NAMED_MODELS = [model for model in MODELS if model not in _SELECTED]
 """The values of `--model`: those that no option selects."""

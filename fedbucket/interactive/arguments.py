@@ -14,7 +14,7 @@ import numpy as np
 
 from fedbucket.exchange.errors import FedbucketError, RequestError
 from fedbucket.exchange.settings.models import MODELS
-from fedbucket.learners.kinds import REQUESTS, request_named
+from fedbucket.learners.kinds import list_request_classes, request_named
 from fedbucket.learners.proposals.options import Option
 from fedbucket.learners.proposals.request import ModelRequest
 from fedbucket.runs.lookup import find_fitted_model
@@ -30,11 +30,6 @@ _TYPES: Mapping[type, tuple[Any, str]] = {
     float: (Real, "a number"),
     str: (str | Path, "a string"),
 }
-
-
-def list_request_classes() -> list[type[ModelRequest]]:
-    """Return each kind of request once."""
-    return list(dict.fromkeys(request_named(model) for model in (None, *REQUESTS)))
 
 
 def list_options(request_class: type[ModelRequest]) -> dict[str, Option]:
@@ -133,7 +128,7 @@ def _map_flags() -> dict[str, str]:
 
 
 def reword_flags(text: str) -> str:
-    """Return a message with the arguments of `fedbucket.new` in place of the flags of `fedbucket new`."""
+    """Return a message with the arguments of `fedbucket.new` instead of the flags of `fedbucket new`."""
     text = re.sub(r"`fedbucket new (--[^`]+)`", r"\1", text).replace("`fedbucket new`", "fedbucket.new")
     return re.sub(r"(?<![\w'-])--[a-z][a-z-]*", lambda flag: _map_flags().get(flag[0], flag[0]), text)
 

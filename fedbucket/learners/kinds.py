@@ -57,6 +57,11 @@ def request_named(model: str | None) -> type["ModelRequest"]:
     return cast(type["ModelRequest"], resolve_name(f"fedbucket.learners.{name}"))
 
 
+def list_request_classes() -> tuple[type["ModelRequest"], ...]:
+    """Return each class of request once, starting with that of the default model."""
+    return tuple(dict.fromkeys(request_named(model) for model in (None, *REQUESTS)))
+
+
 def kind_of_task(task: TaskCode) -> type[TaskKind]:
     """Return the kind of a task's file or functions, without running them."""
     return cast(type[TaskKind], kind_named("numpy task" if is_array_task(task) else "pytorch task"))

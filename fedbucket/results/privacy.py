@@ -16,6 +16,9 @@ NO_COLLUSION = Notice(
     "No collusion is allowed for.",
     "Secure aggregation can fail if one member works with the coordinator, or loses its key.",
 )
+NOISED_SITE_DISCLOSURE = Notice(
+    "noised-site-effects", "Site effects make each site's size, outcome rate and input means visible, with noise."
+)
 _NOT_RECORDED = "not recorded: assume that there was none"
 
 

@@ -20,9 +20,10 @@ import statsmodels.formula.api as smf
 import fedbucket
 from fedbucket.exchange.errors import FedbucketError
 from fedbucket.files import private_scratch
-from fedbucket.interactive.arguments import list_options, list_request_classes
+from fedbucket.interactive.arguments import list_options
 from fedbucket.interactive.creation import ModelOptions
 from fedbucket.interactive.study import DelayedStream
+from fedbucket.learners.kinds import list_request_classes
 from tests.support.member_folders import run as command
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")]

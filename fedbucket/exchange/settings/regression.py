@@ -96,7 +96,7 @@ def order_sites(examples: Mapping[str, int]) -> tuple[str, ...]:
 
 
 def resolve_site_effects(content: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return unvalidated settings with the clients in place of `site_effects = "auto"`, or none if they cannot apply.
+    """Return unvalidated settings with the clients instead of `site_effects = "auto"`, or none if they cannot apply.
 
     So a draft stays valid when its roster or its privacy changes, and published settings never have that value.
     """

@@ -22,6 +22,7 @@ from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import Study, study_of
 from fedbucket.models.table_model import Predictor, TableModel
 from fedbucket.results.names import Names
+from fedbucket.results.privacy import NOISED_SITE_DISCLOSURE
 from fedbucket.tables.columns import Columns
 
 if TYPE_CHECKING:
@@ -76,10 +77,10 @@ class AdditiveKind(SumKind):
         description = description._replace(notices=(*description.notices, *noise))
         if not self.has_site_effects:
             return description
-        visible = "Site effects make each site's size, outcome rate and input means visible"
-        notice = Notice("noised-site-effects", f"{visible}, with noise.")
+        notice = NOISED_SITE_DISCLOSURE
         if self.settings.guarantee is None:
-            notice = Notice("site-effects", f"{visible}, without noise.", "Secure aggregation cannot hide them.")
+            visible = "Site effects make each site's size, outcome rate and input means visible, without noise."
+            notice = Notice("site-effects", visible, "Secure aggregation cannot hide them.")
         return description._replace(notices=(*description.notices, notice))
 
     def describe_fit(self, names: Names) -> str:

@@ -12,7 +12,7 @@ from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.forecast import forecast_regression
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.regression.notes import METHOD_NAMES, NOISED_SITE_DISCLOSURE, SITE_DISCLOSURE, describe_own_fits
+from fedbucket.learners.regression.notes import METHOD_NAMES, SITE_DISCLOSURE, describe_own_fits
 from fedbucket.learners.regression.presentation import present_regression
 from fedbucket.learners.regression.table_model import load_regression
 from fedbucket.learners.regression.time_grid import warn_of_event_times
@@ -24,6 +24,7 @@ from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.models.table_model import TableModel
 from fedbucket.results.intervals import Estimate
+from fedbucket.results.privacy import NOISED_SITE_DISCLOSURE
 from fedbucket.results.study import StudyResult
 from fedbucket.tables.columns import Columns
 

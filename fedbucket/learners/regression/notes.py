@@ -23,9 +23,6 @@ SITE_DISCLOSURE = Notice(
     "Each site gets its own intercept.",
     "This reveals each site's size, outcome rate and input means, even under secure aggregation.",
 )
-NOISED_SITE_DISCLOSURE = Notice(
-    "noised-site-effects", "Site effects make each site's size, outcome rate and input means visible, with noise."
-)
 _OVERDISPERSED = 1.2  # dispersion from which standard errors are a tenth too small
 
 
