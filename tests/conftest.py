@@ -16,6 +16,7 @@ import pytest
 from hypothesis import settings
 
 from tests.support.sampling import choose_covering
+from tests.support.seeded import NOISE_SEED, seed_noise
 
 gc.set_threshold(20_000)  # at the default of 700, the collector takes a sixth of the time of large imports
 
@@ -52,9 +53,25 @@ settings.load_profile("repeatable")
 SEED = os.environ.setdefault("FEDBUCKET_SIMULATION_SEED", str(secrets.randbelow(2**40)))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Give each test its own noise."""
+    with seed_noise(item.nodeid):
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef) -> Generator[None, object, object]:
+    """Give a shared fixture the same noise, whichever test asks for it first."""
+    if fixturedef.scope == "function":
+        return (yield)
+    with seed_noise(fixturedef.argname):
+        return (yield)
+
+
 def pytest_report_header() -> str:
-    """Print the seed of the simulation."""
-    return f"simulation: FEDBUCKET_SIMULATION_SEED={SEED}"
+    """Print the seeds."""
+    return f"simulation: FEDBUCKET_SIMULATION_SEED={SEED}; noise: FEDBUCKET_NOISE_SEED={NOISE_SEED}"
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -4,6 +4,7 @@ import pytest
 
 from fedbucket.local.simulator import Simulator
 from tests.models.studies import AWKWARD, run_study
+from tests.support.seeded import seed_noise
 
 
 @pytest.fixture(scope="session")
@@ -12,7 +13,7 @@ def trained(tmp_path_factory):
 
     @cache
     def run(model, target):
-        with pytest.MonkeyPatch.context() as patch:
+        with pytest.MonkeyPatch.context() as patch, seed_noise((model, target)):
             patch.setattr("fedbucket.local.run.Pool", Simulator)
             return run_study(tmp_path_factory.mktemp("study"), model, target)
 

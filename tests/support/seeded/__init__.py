@@ -1,0 +1,34 @@
+"""The same noise on every run of a test, also in its child processes."""
+
+import atexit
+import itertools
+import os
+import shutil
+import sys
+import tempfile
+import zlib
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support.seeded import sitecustomize
+
+NOISE_SEED = os.environ.get("FEDBUCKET_NOISE_SEED", "0")
+
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)]))
+_COUNTERS = tempfile.mkdtemp(prefix="fedbucket-draws-")
+atexit.register(shutil.rmtree, _COUNTERS, ignore_errors=True)
+_uses = itertools.count()
+
+
+@contextmanager
+def seed_noise(name):
+    """Start the stream of random bytes with this name from its beginning, and seed torch's initial weights."""
+    seed = zlib.crc32(ascii((NOISE_SEED, name)).encode())
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(seed)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(sitecustomize.STREAM, str(seed))
+        patch.setenv(sitecustomize.COUNTERS, f"{_COUNTERS}/{next(_uses)}-")
+        yield

@@ -1,0 +1,49 @@
+"""A repeatable `os.urandom` for the tests and for every Python process that they start.
+
+The product takes no seed for its noise, so chance would decide any test of a private result. Python imports this module
+at start-up, because the package puts its folder on PYTHONPATH.
+
+A draw is a hash of the stream's name, the caller, the size, the client and the number of such draws so far. That number
+is kept in a file, so no two processes draw the same bytes, and it does not matter which worker serves which client.
+"""
+
+import os
+import sys
+
+STREAM = "FEDBUCKET_TEST_STREAM"
+COUNTERS = "FEDBUCKET_TEST_COUNTERS"  # the prefix of the counting files' paths
+
+_system_urandom = os.urandom
+
+
+def draw(size, /):
+    """Return repeatable bytes to the project's own code, and the system's to libraries."""
+    caller = sys._getframe(1)
+    module = caller.f_globals.get("__name__", "")
+    if STREAM not in os.environ or not module.startswith(("fedbucket.", "tests.")):
+        return _system_urandom(size)
+    from hashlib import shake_128
+
+    key = shake_128(f"{os.environ[STREAM]}/{module}/{size}/{_find_client(caller)}".encode()).hexdigest(16)
+    try:
+        number = _count(os.environ[COUNTERS] + key)
+    except OSError:  # the test has limited this process, or runs it as another user
+        return _system_urandom(size)
+    return shake_128(f"{key}/{number}".encode()).digest(size)
+
+
+def _find_client(frame):
+    while frame is not None:
+        if frame.f_globals.get("__name__") == "fedbucket.client.rounds" and "client" in frame.f_locals:
+            return frame.f_locals["client"].settings.id
+        frame = frame.f_back
+    return ""
+
+
+def _count(path):
+    with open(path, "ab", buffering=0) as file:  # noqa: PTH123 - pathlib would slow every start-up
+        file.write(b".")
+        return file.tell()
+
+
+os.urandom = draw
