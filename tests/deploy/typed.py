@@ -52,7 +52,7 @@ def commands() -> Iterator[Command]:
 
 
 def _in_shell(text: str, path: Path, *, whole: bool = True) -> Iterator[Command]:
-    text = text.replace("\\\n", " ")
+    text = text.replace("\\\n", " ").replace("terraform {", "")  # a block of a file that the commands write
     while inner := _INNERMOST.search(text):  # the innermost first
         yield from _in_shell(inner[1], path, whole=whole)
         text = text[: inner.start()] + "x" + text[inner.end() :]
