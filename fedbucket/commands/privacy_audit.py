@@ -88,7 +88,7 @@ def _audit_table(found: "Audited", trials: int) -> str:
     title = f"round {found.round[0]}, {found.round[1]}" if found.round else "one round"
     lines = [f"{title} ({unit})", f"  claimed  ε = {found.claimed:.4f}"]
     if found.if_masks_fail is not None:
-        lines.append(f"           ε = {found.if_masks_fail:.4f} if masks fail")
+        lines.append(f"           ε = {found.if_masks_fail:.4f} if secure aggregation fails")
     tried = [
         (found.found, f"canaries, {trials}"),
         (found.trained, f"training from adversarial weights, {found.trainings}"),

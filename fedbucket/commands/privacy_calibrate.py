@@ -213,6 +213,6 @@ def _warn_of_weakness(total: float, delta: float, examples: int | None) -> list[
 def _quorum(share: dict[str, Any], unit: str) -> str:
     return (
         f"  {share['quorum']} of {share['clients']} clients, {share['colluding']} colluding: {share['noises']} noises "
-        f"in every sum, each {share['share']:.3g} of it; threshold {share['threshold']}; if masks fail, "
+        f"in every sum, each {share['share']:.3g} of it; threshold {share['threshold']}; if secure aggregation fails, "
         f"ε = {share['epsilon_if_masks_fail']:.4g} ({unit})"
     )

@@ -149,7 +149,7 @@ def _account_table(found: dict[str, Any]) -> str:
 def _if_masks_fail(found: dict[str, Any], figure: str) -> list[str]:
     """Return the line below an ε that rests on the noise of several clients."""
     alone = found[f"{figure}_if_masks_fail"]
-    return [] if alone is None else [f"           ε = {alone:.4f} if masks fail"]
+    return [] if alone is None else [f"           ε = {alone:.4f} if secure aggregation fails"]
 
 
 def _verdict(after: float, found: dict[str, Any]) -> str:

@@ -9,7 +9,7 @@ from fedbucket.exchange.settings.model_entry import MODEL_EPSILON
 from fedbucket.exchange.settings.models import REGRESSIONS
 
 _UNITS = ("example", "person", "client")  # each protects all that the one before it does
-_ROUNDING = 1e-6  # relative: the ε if masks fail comes from a numerical inversion
+_ROUNDING = 1e-6  # relative: the ε if secure aggregation fails comes from a numerical inversion
 
 
 def list_weakenings(earlier: FederationSettings, derived: FederationSettings) -> list[str]:

@@ -363,7 +363,7 @@ def _closest_quorums(content: Mapping[str, Any], source: str, earlier: Federatio
     """Return the quorum for a masked roster that keeps the protection of the earlier study best.
 
     With h honest clients in any readable sum, each adds 1/h of the noise. So if they share it, a larger h
-    raises the ε that remains if the masks fail. Otherwise a smaller h hides an update among fewer others.
+    raises the ε that remains if secure aggregation fails. Otherwise a smaller h hides an update among fewer others.
     """
     asked, ranks = _asked(content), {}
     if (len(content["client"]), asked) == (len(earlier.client), earlier.asked):

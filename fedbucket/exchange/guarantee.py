@@ -35,7 +35,7 @@ def if_masks_fail(epsilon: float | None, words: str) -> str:
         epsilon: None if no noise is shared, which gives an empty clause.
         words: its unit, adjacency and δ, as `in_words` returns them.
     """
-    return "" if epsilon is None else f"; if masks fail, ε = {epsilon:.4g} ({words})"
+    return "" if epsilon is None else f"; if secure aggregation fails, ε = {epsilon:.4g} ({words})"
 
 
 def gaussian_delta(mu: float, epsilon: float) -> float:

@@ -14,6 +14,9 @@ TABLE = "table"  # metadata: the agreed schema, as JSON
 PRIVACY = "privacy"  # metadata: the privacy statement
 PERSONALIZED = "personalized"  # metadata: the client to whose rows the model was adapted, without noise
 
+# The stored phrase is part of the format: a repeated `start` must produce model 0 to the byte, in any version.
+_STORED_PHRASE, _SHOWN_PHRASE = "if masks fail", "if secure aggregation fails"
+
 
 @dataclass(frozen=True)
 class TableModelFile:
@@ -39,7 +42,8 @@ class TableModelFile:
 def model_file(settings: FederationSettings, state: State, metadata: Mapping[str, str]) -> bytes:
     """Return the file with the tensors `state`, the protocol's `metadata`, the schema and the privacy statement."""
     assert settings.table is not None, "only a table model has such a file"
-    described = {TABLE: settings.table.to_bytes().decode(), PRIVACY: str(privacy_statement(settings))}
+    statement = str(privacy_statement(settings)).replace(_SHOWN_PHRASE, _STORED_PHRASE)
+    described = {TABLE: settings.table.to_bytes().decode(), PRIVACY: statement}
     return layout.dump(state, {**described, **metadata})
 
 
@@ -55,5 +59,5 @@ def read_model_file(data: bytes, source: str) -> TableModelFile | None:
     table = Table.from_bytes(metadata[TABLE].encode(), source)
     if mistakes := list(table.contradictions()):
         raise InvalidTensorFile(f"{source}: its schema is not valid: {'; '.join(mistakes)}")
-    privacy, client = metadata.get(PRIVACY, ""), metadata.get(PERSONALIZED)
+    privacy, client = metadata.get(PRIVACY, "").replace(_STORED_PHRASE, _SHOWN_PHRASE), metadata.get(PERSONALIZED)
     return TableModelFile(table, layout.load(data), privacy, client is not None, personalized_for=client)

@@ -17,7 +17,7 @@ class TotalEpsilon(NamedTuple):
 
 
 def promise(settings: FederationSettings) -> str | None:
-    """Return the ε of all rounds, and the ε if masks fail, as text; None for a federation without DP."""
+    """Return the ε of all rounds, and the ε if secure aggregation fails, as text; None for a federation without DP."""
     if (guarantee := settings.guarantee) is None:
         return None
     alone = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)

@@ -144,7 +144,7 @@ def results_table(found: Compared) -> list[list[str]]:
 def _format_spent(cost: Spent | None) -> list[str]:
     if cost is None:
         return ["no guarantee", "", ""]
-    unmasked = f" ({cost.epsilon_if_masks_fail:.4g} if masks fail)" if cost.epsilon_if_masks_fail else ""
+    unmasked = f" ({cost.epsilon_if_masks_fail:.4g} if secure aggregation fails)" if cost.epsilon_if_masks_fail else ""
     status = "agreed" if cost.agreed else "spent"
     return [f"{cost.epsilon:.3g} {status}{unmasked}", cost.unit, short(cost.delta)]
 

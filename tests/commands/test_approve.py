@@ -167,7 +167,7 @@ def test_a_withdrawal_frees_the_reservation_and_reaches_the_parent(grove, client
 def test_a_masking_key_lies_in_the_members_key_store_until_it_withdraws(tmp_path):
     grove = MemberFolders(tmp_path, clients=("alder", "birch", "cedar"))
     settings = grove.start(secure_aggregation={"colluding": 1})
-    assert "if masks fail" in text(grove.approve("alder"))
+    assert "if secure aggregation fails" in text(grove.approve("alder"))
     key = read_masking_key(grove.member("alder").masking_keys, settings.name)
     assert read_decisions(grove.bucket, settings).ready["alder"].masking_key == public_line(key)
     run("withdraw", grove.file("alder"), "--yes")

@@ -76,7 +76,7 @@ def test_calibrate_says_what_each_quorum_gives_and_what_is_left_if_masks_fail() 
     budget = ("--epsilon", 1, "--delta", 1e-5, "--rounds", 40)
     said = called("privacy", "calibrate", *budget, *gradients, "--clients", 10, "--quorum", 9).output
     assert "9 of 10 clients, 1 colluding: 8 noises in every sum, each 0.354 of it; threshold 8" in said
-    assert "if masks fail, ε = 3.186 (unit: one example, add-or-remove; δ = 1e-05)" in said
+    assert "if secure aggregation fails, ε = 3.186 (unit: one example, add-or-remove; δ = 1e-05)" in said
     refused = called("privacy", "calibrate", *budget, *gradients, "--clients", 10, "--quorum", 3)
     assert refused.exit_code == 1
     assert "two cohorts of one round could be unmasked" in refused.output

@@ -1,4 +1,4 @@
-"""Of a federation whose clients share their noise, every command that prints an ε prints the one if masks fail, too."""
+"""If clients share their noise, every command that prints an ε also prints the one if secure aggregation fails."""
 
 from pathlib import Path
 
@@ -68,7 +68,7 @@ def said(*arguments: object) -> str:
 def promised(federation: Path) -> str:
     found = promise(read_federation(federation))
     assert found is not None
-    assert found.startswith(f"ε = 2 ({UNIT}); if masks fail, ε = ")
+    assert found.startswith(f"ε = 2 ({UNIT}); if secure aggregation fails, ε = ")
     assert found.endswith(f" ({UNIT})")
     return found
 
@@ -101,7 +101,7 @@ def test_the_ledger(federation: Path) -> None:
     lines = said("privacy", "ledger", client, "--federation", federation).splitlines()
     assert UNIT in lines[0]
     epsilons = [line for line in lines if "ε = " in line and UNIT not in line]
-    assert [line.endswith("if masks fail") for line in epsilons] == [False, True] * 3
+    assert [line.endswith("if secure aggregation fails") for line in epsilons] == [False, True] * 3
     assert lines[-2] == "  all 39   ε = 2.0000: within the budget"
 
 

@@ -22,7 +22,10 @@ def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
         "(ε", "( ε"
     )
     assert "spent its whole budget" not in text
-    assert f"Each client has spent ε = 1.999 {unit}; if masks fail, ε = 4.1 {unit}; 0.001 of its budget is left" in text
+    assert (
+        f"Each client has spent ε = 1.999 {unit}; if secure aggregation fails, ε = 4.1 {unit}; "
+        "0.001 of its budget is left" in text
+    )
     assert "More than one client colluding, lying or wrong" in text
 
 

@@ -48,7 +48,7 @@ def test_a_summary_has_its_warnings(grove, study, sections, warning):
 def test_a_usual_study_has_no_warning(grove):
     summary = summarize_study(grove.start("usual", secure_aggregation={}))
     assert (summary.danger, summary.warnings) == (None, ())
-    assert "ε = 6.0 if masks fail" in str(summary.facts["Costs"])
+    assert "ε = 6.0 if secure aggregation fails" in str(summary.facts["Costs"])
 
 
 def test_labels_and_nouns_appear_only_as_the_coordinators_words_and_the_sheet_has_every_setting(grove):

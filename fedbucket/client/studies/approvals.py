@@ -112,7 +112,7 @@ def check_approval(member: Member, settings: FederationSettings, approval: Appro
 
 
 def check_mechanism(member: Member, settings: FederationSettings) -> None:
-    """Raise ConsentRefused unless the member accepts the study's privacy mechanism, and its ε if masks fail."""
+    """Raise ConsentRefused unless the member accepts the study's mechanism, and its ε if secure aggregation fails."""
     accepted, mechanism = member.membership(settings.name).mechanisms, settings.privacy.mechanism
     if accepted is not None and mechanism not in accepted:
         found = f"uses the mechanism {mechanism!r}" if settings.guarantee else "has no differential privacy"
