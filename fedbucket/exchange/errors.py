@@ -12,6 +12,9 @@
     │   └── TableChanged        a study's table is no longer the one that was approved
     ├── TaskError               the organisation's own model or data code failed
     │   ├── LimitExceeded       a table is beyond a size limit
+    │   │   └── ScratchError    the folder for a large table's blocks is full or unusable
+    │   ├── BlockLost           a block of a large table is missing or damaged; the next attempt rebuilds it
+    │   ├── ClusterError        the site's Dask cluster is unreachable or unfit
     │   ├── TooFewRows          a client has too few training rows to validate on a part of them
     │   ├── UnreadableInput     an image or text that cannot be embedded
     │   └── UnsupportedModel    a model for which the agreed privacy cannot be guaranteed
@@ -136,6 +139,18 @@ class UnusableInput(FedbucketError, ValueError):
 
 class LimitExceeded(TaskError):
     """A table is beyond a size limit. No other declaration of its format would help, so none is tried."""
+
+
+class ScratchError(LimitExceeded):
+    """The folder for a large table's blocks is full or unusable."""
+
+
+class BlockLost(TaskError):
+    """A block of a large table is missing or damaged. The next attempt rebuilds it."""
+
+
+class ClusterError(TaskError):
+    """The site's Dask cluster is unreachable or unfit."""
 
 
 class UnreadableInput(TaskError):

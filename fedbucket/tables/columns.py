@@ -101,7 +101,7 @@ def read_split(
     codes = [np.empty(0, np.int64)]
     for block in read_blocks(path, table, wanted, skipped):
         if own_person is not None:
-            codes.append(_code_persons(block[own_person])[select_rows(table, block)])
+            codes.append(code_persons(block[own_person])[select_rows(table, block)])
         splitter.add(block)
         counter.add(block)
     is_held_out = splitter.held_out()
@@ -118,7 +118,8 @@ def read_split(
     )
 
 
-def _code_persons(cells: Sequence[str]) -> NDArray[np.int64]:
+def code_persons(cells: Sequence[str]) -> NDArray[np.int64]:
+    """Return `Columns.own_persons` for the cells of a person column."""
     identifiers = parse_identifiers(cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells))
     codes = np.array([text_code(key) if key else 0 for key in identifiers.keys], np.int64)[identifiers.key_indices]
     return np.where(cells.missing, 0, codes) if isinstance(cells, ParsedCells) else codes

@@ -24,6 +24,7 @@ from fedbucket.tables.cells import day, number, word
 from fedbucket.tables.contents import digest_contents
 from fedbucket.tables.holdout import (
     HELD_OUT,
+    Words,
     encode_rows,
     held_out_by_key,
     held_out_inputs,
@@ -161,18 +162,20 @@ class Splitter:
             return np.zeros(len(self.parsed()[self._table.target]), np.bool_)
         if self._table.version == 1:
             return np.concatenate(self._held_out)
+        if self._table.person is None and self._table.encoder is None:
+            return hold_out_by_content(self._table, self.parsed(), self.text_codes(), self._holdout_key)
         if self._table.holdout == "secret":
             return self._hold_out_by_key(self._holdout_key)
         if self._table.person is not None:
             return held_out_persons(list(self._person_indices))[self.persons()]
-        parsed = self.parsed()
-        if (encoder := self._table.encoder) is not None:  # rows with the same text or image stay together
-            cells = parsed[encoder.column].tolist()
-            return held_out_persons(without_classes(cells, self._table.classes) if encoder.reads == "image" else cells)
-        hashed = parsed | {name: np.concatenate(codes) for name, codes in self._codes.items()}
-        if self._table.holdout == "inputs":
-            return held_out_inputs([hashed[name] for name in self._table.features])
-        return held_out_rows(list(hashed.values()), [parsed[name] for name in self._codes])
+        encoder = self._table.encoder
+        assert encoder is not None, "rows with the same text or image stay together"
+        cells = self.parsed()[encoder.column].tolist()
+        return held_out_persons(without_classes(cells, self._table.classes) if encoder.reads == "image" else cells)
+
+    def text_codes(self) -> dict[str, Floats]:
+        """Return, by category, the `text_code` of each row so far. Only a table without a person column has them."""
+        return {name: np.concatenate(codes) for name, codes in self._codes.items()}
 
     def contents(self) -> list[bytes]:
         """Return the digest of each row's text or image, as `digest_contents` does; none without an encoder."""
@@ -183,12 +186,30 @@ class Splitter:
         if self._table.person is not None:
             identifiers = (identifier.encode(errors="replace") for identifier in self._person_indices)
             return held_out_by_key(identifiers, key)[self.persons()]
-        if self._table.encoder is not None:
-            contents = self.contents()
-            has_content = np.array([bool(content) for content in contents], np.bool_)
-            return held_out_by_key(contents, key) & has_content  # the flow of rows counts the others
-        texts = (np.concatenate(codes) for codes in self._codes.values())
-        return held_out_by_key(encode_rows([*self.parsed().values(), *texts]), key)
+        contents = self.contents()
+        has_content = np.array([bool(content) for content in contents], np.bool_)
+        return held_out_by_key(contents, key) & has_content  # the flow of rows counts the others
+
+
+def hold_out_by_content(
+    table: Table,
+    parsed: Mapping[str, NDArray[Any]],
+    codes: Mapping[str, Floats],
+    key: bytes,
+    indices: Words | None = None,
+) -> NDArray[np.bool_]:
+    """Return which rows of a table without persons are held out.
+
+    Args:
+        parsed, codes: as a `Splitter` returns them.
+        indices: as in `encode_rows`.
+    """
+    if table.holdout == "secret":
+        return held_out_by_key(encode_rows([*parsed.values(), *codes.values()], indices), key)
+    hashed = {**parsed, **codes}
+    if table.holdout == "inputs":
+        return held_out_inputs([hashed[name] for name in table.features])
+    return held_out_rows(list(hashed.values()), [parsed[name] for name in codes], indices)
 
 
 def parse_column(column: Numeric | Category | Date, cells: Sequence[str]) -> NDArray[Any]:

@@ -20,6 +20,7 @@ HELD_OUT = 5  # one row in so many, on average
 
 Words = NDArray[np.uint64]
 _CACHED = 16_384  # rows that are hashed at a time, so that they stay in the CPU cache
+_PACKED = 2_048  # the same for whole rows
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -34,28 +35,52 @@ def held_out_by_key(messages: Iterable[bytes], key: bytes) -> NDArray[np.bool_]:
     return is_held_out
 
 
-def encode_rows(columns: Sequence[NDArray[Any]]) -> Iterator[bytes]:
-    """Yield a message for each row: its cells, and its index among identical rows. `columns` have shape (n,)."""
-    indices = _duplicate_index(columns, _hash_rows(columns))
-    width = 8 * (len(columns) + 1)
-    for start in range(0, len(indices), _CACHED):
-        part = slice(start, start + _CACHED)
-        words = np.column_stack([*(_bits(column[part]) for column in columns), indices[part]])
-        block = words.astype("<u8").tobytes()
-        yield from (block[offset : offset + width] for offset in range(0, len(block), width))
+def encode_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) -> Iterator[bytes]:
+    """Yield a message for each row: its cells, and its index among identical rows. `columns` have shape (n,).
+
+    Args:
+        indices: of a `DuplicateCounter`, if these are only some of the rows.
+    """
+    return _pack_rows(columns, _duplicate_index(columns, _hash_rows(columns)) if indices is None else indices)
 
 
-def held_out_rows(columns: Sequence[NDArray[Any]], levels: Sequence[NDArray[Any]] = ()) -> NDArray[np.bool_]:
+class DuplicateCounter:
+    """Numbers identical rows that arrive in pieces. Its memory grows with the distinct rows alone."""
+
+    def __init__(self) -> None:
+        self._counts: dict[bytes, int] = {}
+
+    def index(self, columns: Sequence[NDArray[Any]]) -> Words:
+        """Return how many rows with the same cells came before each of the next rows."""
+        counts, indices = self._counts, []
+        for row in _pack_rows(columns):
+            earlier = counts.get(row, 0)
+            counts[row] = earlier + 1
+            indices.append(earlier)
+        return np.array(indices, np.uint64)
+
+
+def _pack_rows(columns: Sequence[NDArray[Any]], *more: Words) -> Iterator[bytes]:
+    for start in range(0, len(columns[0]), _PACKED):
+        part = slice(start, start + _PACKED)
+        words = np.column_stack([*(_bits(column[part]) for column in columns), *(each[part] for each in more)])
+        yield from np.ascontiguousarray(words, "<u8").view(f"V{8 * words.shape[1]}").ravel().tolist()
+
+
+def held_out_rows(
+    columns: Sequence[NDArray[Any]], levels: Sequence[NDArray[Any]] = (), indices: Words | None = None
+) -> NDArray[np.bool_]:
     """Return which rows are held out.
 
     Args:
         columns: the cells of the agreed columns as numbers, in the order of their names, each of shape (n,).
         levels: what else identical rows must agree in. It is not hashed, so that other levels keep the same split.
+        indices: as in `encode_rows`.
     """
     hashes = _hash_rows(columns)
-    found: NDArray[np.bool_] = (
-        _mix(hashes ^ _mix(_duplicate_index([*columns, *levels], hashes))) % np.uint64(HELD_OUT) == 0
-    )
+    if indices is None:
+        indices = _duplicate_index([*columns, *levels], hashes)
+    found: NDArray[np.bool_] = _mix(hashes ^ _mix(indices)) % np.uint64(HELD_OUT) == 0
     return found
 
 
@@ -75,8 +100,13 @@ def count_identical(columns: Sequence[NDArray[Any]]) -> int:
     return int(np.unique(_hash_rows(columns), return_counts=True)[1].max(initial=0))
 
 
-def _hash_rows(columns: Sequence[NDArray[Any]]) -> Words:
-    hashes = np.zeros(len(columns[0]), np.uint64)
+def hash_rows_by_key(columns: Sequence[NDArray[Any]], key: bytes) -> Words:
+    """Return a fast hash of each row's cells, seeded by a key. It spreads rows evenly, and is never disclosed."""
+    return _hash_rows(columns, int.from_bytes(blake2b(key=key, digest_size=8, person=b"partition").digest()))
+
+
+def _hash_rows(columns: Sequence[NDArray[Any]], seed: int = 0) -> Words:
+    hashes = np.full(len(columns[0]), seed, np.uint64)
     for start in range(0, len(hashes), _CACHED):
         part = hashes[start : start + _CACHED]
         for column in columns:

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.exchange.settings import Table
 from fedbucket.tables.encoding import has_target, is_included
@@ -19,7 +20,17 @@ class LeftOut(NamedTuple):
     without_outcome: int = 0
 
 
-_EXCLUDED, _WITHOUT_PERSON, _WITHOUT_OUTCOME, _USED = range(1, 5)
+_EXCLUDED, _WITHOUT_PERSON, _WITHOUT_OUTCOME, USED = range(1, 5)
+
+
+def find_statuses(table: Table, block: Block) -> NDArray[np.int64]:
+    """Return `USED` for each used row, and for any other the position of its reason in `LeftOut`."""
+    statuses = np.where(has_target(table, block), USED, _WITHOUT_OUTCOME)
+    identifiers = block[table.person] if table.person else None
+    if isinstance(identifiers, ParsedCells):
+        statuses[identifiers.missing] = _WITHOUT_PERSON
+    statuses[~is_included(table, block)] = _EXCLUDED
+    return statuses
 
 
 class LeftOutCounter:
@@ -31,16 +42,13 @@ class LeftOutCounter:
 
     def __init__(self, table: Table, per_person: bool) -> None:
         self._table, self._per_person = table, per_person
-        self._rows = np.zeros(_USED + 1, np.int64)
+        self._rows = np.zeros(USED + 1, np.int64)
         self._persons: dict[str, int] = {}
 
     def add(self, block: Block) -> None:
         """Add the next block of rows."""
-        statuses = np.where(has_target(self._table, block), _USED, _WITHOUT_OUTCOME)
+        statuses = find_statuses(self._table, block)
         identifiers = block[self._table.person] if self._table.person else None
-        if isinstance(identifiers, ParsedCells):
-            statuses[identifiers.missing] = _WITHOUT_PERSON
-        statuses[~is_included(self._table, block)] = _EXCLUDED
         self._rows += np.bincount(statuses, minlength=len(self._rows))
         if self._per_person and isinstance(identifiers, ParsedCells):
             best = np.zeros(len(identifiers.keys), np.int64)
@@ -57,5 +65,5 @@ class LeftOutCounter:
     def count(self, malformed: int) -> LeftOut:
         """Return the counts so far. `malformed` is the number of lines that the reader skipped."""
         if self._per_person:
-            return LeftOut(*np.bincount([*self._persons.values(), _USED])[:_USED].tolist())
-        return LeftOut(malformed, *self._rows[_EXCLUDED:_USED].tolist())
+            return LeftOut(*np.bincount([*self._persons.values(), USED])[:USED].tolist())
+        return LeftOut(malformed, *self._rows[_EXCLUDED:USED].tolist())

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from fedbucket.exchange.errors import LimitExceeded
 from fedbucket.exchange.settings import Category, Date, FileFormat, Numeric, Table
+from fedbucket.tables import limits
 from fedbucket.tables.limits import MAX_VALUES
 from fedbucket.tables.normalising import is_missing, level_key, parse_day, parse_number, tidy_text
 from fedbucket.tables.raw import RawColumn, Skipped, thousands_mark
@@ -58,6 +59,8 @@ def read_blocks(
     wanted: Sequence[str],
     skipped: list[Skipped] | None = None,
     observe: Callable[[RawBlock], None] | None = None,
+    *,
+    is_streamed: bool = False,
 ) -> Iterator[Block]:
     """Yield the wanted columns of a table in blocks of rows; raises TaskError if the file is malformed.
 
@@ -65,28 +68,37 @@ def read_blocks(
         source: a file or, in version 2, a folder of shards. A `Source` carries the site's declaration.
         skipped: as in `read_raw`.
         observe: receives each block of version 2 before it is parsed.
+        is_streamed: whether the caller keeps no rows, so that only `MAX_ROWS` limits them.
     """
     if table.version == 1:
         yield from read_text_blocks(Path(source), wanted)
         return
-    total, recount_from = 0, MAX_VALUES // 8
+    rows, most = 0, limits.MAX_ROWS if is_streamed else count_rows_in_memory(len(set(wanted)))
+    recount_from = most if is_streamed else most // 8  # early, before the caller has stored gigabytes
     for raw in read_raw(source, wanted, skipped):
-        previous = total
-        total += sum(map(len, raw.columns.values()))
-        if previous <= recount_from < total:
-            _refuse_too_many_values(source, wanted)  # early, before the caller has stored gigabytes
+        previous = rows
+        rows += max(map(len, raw.columns.values()), default=0)
+        if previous <= recount_from < rows:
+            refuse_too_many_rows(source, wanted[0], most)
         if observe is not None:
             observe(raw)
         yield parse_raw(table.columns, raw, declaration_of(source))
 
 
-def _refuse_too_many_values(source: str | Path, wanted: Sequence[str]) -> None:
-    """Count the rows in a pass that keeps nothing; raises LimitExceeded as soon as they are too many."""
+def count_rows_in_memory(columns: int) -> int:
+    """Return the most rows of a table that is held in memory."""
+    return min(limits.MAX_ROWS, MAX_VALUES // max(columns, 1))
+
+
+def refuse_too_many_rows(source: str | Path, column: str, most: int, remedy: str = "export fewer") -> None:
+    """Count the rows in a pass that keeps nothing; raises LimitExceeded as soon as they are more than `most`."""
     rows = 0
-    for raw in read_raw(source, wanted[:1]):
-        rows += len(raw.columns[wanted[0]])
-        if rows * len(set(wanted)) > MAX_VALUES:
-            raise LimitExceeded(f"{source}: expected at most {MAX_VALUES:,} values (rows × columns): export fewer")
+    for raw in read_raw(source, [column]):
+        rows += len(raw.columns[column])
+        if rows > most >= limits.MAX_ROWS:
+            raise LimitExceeded(f"{source}: expected at most {most:,} rows, before inclusion criteria: export fewer")
+        if rows > most:
+            raise LimitExceeded(f"{source}: expected at most {MAX_VALUES:,} values (rows × columns): {remedy}")
 
 
 def read_blocks_to_score(source: str | Path, table: Table, kept: Sequence[str]) -> Iterator[tuple[Block, Block]]:

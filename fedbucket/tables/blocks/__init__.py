@@ -1,0 +1,1 @@
+"""A table beyond memory, as encoded blocks on disk."""

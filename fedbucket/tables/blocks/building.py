@@ -1,0 +1,122 @@
+"""Build a table's blocks, and the manifest that marks them as complete."""
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Protocol, TypeVar
+from uuid import uuid4
+
+import numpy as np
+from pydantic import BaseModel, ValidationError
+
+from fedbucket.exchange.errors import TaskError
+from fedbucket.tables import limits
+from fedbucket.tables.blocks.files import BlockInfo
+from fedbucket.tables.blocks.partitions import Partition, Partitioner, encode_partition, write_records
+from fedbucket.tables.blocks.plan import RowPlan
+from fedbucket.tables.blocks.scratch import open_private, require_space
+from fedbucket.tables.blocks.size import count_rows, rows_within
+from fedbucket.tables.left_out import USED, LeftOut
+from fedbucket.tables.parsing import read_blocks, refuse_too_many_rows
+from fedbucket.tables.progress import track_reading
+from fedbucket.tables.raw import Skipped
+from fedbucket.tables.sources import fingerprint
+
+log = logging.getLogger(__name__)
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+_MANIFEST = "manifest.json"
+_FILL = 0.9  # the mean size of a partition, in blocks, so that chance rarely makes it two
+
+
+class Engine(Protocol):
+    """An ordered map. It may run a call in another process, and more than once."""
+
+    def __call__(self, function: Callable[[Item], Result], items: Sequence[Item], /) -> Iterator[Result]: ...
+
+
+def map_here(function: Callable[[Item], Result], items: Sequence[Item], /) -> Iterator[Result]:
+    """The engine of a client that has no other."""
+    return map(function, items)
+
+
+class Manifest(BaseModel):
+    """A complete build. `build` is its folder, whose name is random so that two builds are never mixed."""
+
+    build: str
+    blocks: list[BlockInfo]
+    left_out: LeftOut
+    parsed_rows: int
+    skipped_lines: int
+
+
+def read_manifest(folder: Path) -> Manifest | None:
+    """Return the manifest in a folder; None unless it and all its blocks are there."""
+    try:
+        manifest = Manifest.model_validate_json((folder / _MANIFEST).read_bytes())
+        is_whole = all((folder / manifest.build / each.name).stat().st_size == each.size for each in manifest.blocks)
+    except (OSError, ValidationError):
+        return None
+    return manifest if is_whole else None
+
+
+def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine) -> Manifest:
+    """Read a table once, and write its blocks into an empty folder.
+
+    The limit on rows, the free space that is required and the number of partitions follow from the rows before any
+    criterion, so that whether this fails says nothing about who meets the criteria.
+
+    Raises:
+        TaskError: the table is malformed, has too many rows or changed meanwhile, or the disk has too little space.
+    """
+    before, rows = fingerprint(Path(source)), count_rows(source)
+    if rows > limits.MAX_ROWS:
+        refuse_too_many_rows(source, plan.wanted[0], limits.MAX_ROWS)
+    require_space(folder.parent, 2 * 8 * plan.record_width * rows)  # a partition stays until its blocks are written
+    log.info("dividing about %s rows into blocks in %s", f"{rows:,}", folder.parent)
+    build, block_rows = folder / uuid4().hex, rows_within(limits.BLOCK_VALUES, len(plan.wanted))
+    build.mkdir(0o700)
+    partitioner = Partitioner(build / "part", plan, int(rows / (_FILL * block_rows)) + 1, block_rows)
+    skipped: list[Skipped] = []
+    for block in read_blocks(source, plan.table, plan.wanted, skipped, is_streamed=True):
+        partitioner.add(block)
+    if fingerprint(Path(source)) != before:
+        raise TaskError(f"{source} changed while it was read. Nothing was sent: try again when it is complete")
+    blocks, left_out_persons = _encode(source, partitioner.finish(), engine)
+    for leftover in build.glob("unfinished-*"):  # of a worker that died
+        leftover.unlink(missing_ok=True)
+    left_out_rows = LeftOut(len(skipped), *partitioner.statuses[1:USED].tolist())
+    manifest = Manifest(
+        build=build.name,
+        blocks=blocks or [write_records(build / "empty.block", plan, np.empty((0, plan.record_width), np.uint64))],
+        left_out=left_out_persons if plan.per_person else left_out_rows,
+        parsed_rows=int(partitioner.statuses.sum()),
+        skipped_lines=len(skipped),
+    )
+    with open_private(folder / _MANIFEST) as file:
+        file.write(manifest.model_dump_json().encode())
+    log.info("wrote %d blocks, %.0f MB in all", len(blocks), sum(each.size for each in blocks) / 1e6)
+    return manifest
+
+
+def with_progress(source: str | Path, results: Iterator[Result], sizes: Sequence[int]) -> Iterator[Result]:
+    """Yield exactly one result for each file of a table's blocks, and report the progress by their sizes."""
+    total, done = sum(sizes), 0
+    with track_reading(Path(f"blocks of {Path(source).name}"), total) as advance:
+        for size, result in zip(sizes, results, strict=True):
+            yield result
+            done += size
+            advance(done / max(total, 1))
+
+
+def _encode(source: str | Path, partitions: list[Partition], engine: Engine) -> tuple[list[BlockInfo], LeftOut]:
+    blocks, left_out = [], np.zeros(len(LeftOut._fields), np.int64)
+    sizes = [each.path.stat().st_size for each in partitions]
+    results = with_progress(source, engine(encode_partition, partitions), sizes)
+    for partition, (written, persons) in zip(partitions, results, strict=True):
+        partition.path.unlink()
+        blocks += written
+        left_out += persons
+    return blocks, LeftOut(*left_out.tolist())

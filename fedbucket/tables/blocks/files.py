@@ -1,0 +1,86 @@
+"""The file of one block: its columns one after another, each with the training rows first."""
+
+from pathlib import Path
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.exchange.errors import BlockLost
+from fedbucket.tables.blocks.plan import RowPlan
+from fedbucket.tables.blocks.scratch import open_private
+from fedbucket.tables.columns import Columns, Split
+from fedbucket.tables.left_out import LeftOut
+
+
+class BlockInfo(NamedTuple):
+    """A block's entry in the manifest. `checksum` is the sum of the file's words, and detects accidental damage."""
+
+    name: str
+    training: int
+    held_out: int
+    training_units: float
+    held_out_units: float
+    size: int
+    checksum: int
+
+
+class BlockFile(NamedTuple):
+    """All that a process needs to read a block. Only a table's first block has its left-out counts."""
+
+    folder: Path
+    plan: RowPlan
+    info: BlockInfo
+    left_out: LeftOut
+
+    def read(self, with_persons: bool = False) -> Split:
+        """Return the rows; raises BlockLost.
+
+        Args:
+            with_persons: keep the table's persons, even if the plan does not.
+        """
+        plan, info, path = self.plan, self.info, self.folder / self.info.name
+        try:
+            words = np.fromfile(path, np.uint64)
+        except OSError as error:
+            raise describe_loss(path, str(error.strerror)) from error
+        if (words.nbytes, int(words.sum())) != (info.size, info.checksum):
+            raise describe_loss(path, "it is damaged")
+        count = info.training + info.held_out
+
+        def take(dtype: type[Any]) -> NDArray[Any]:
+            nonlocal words
+            array = words.view(dtype)[:count]
+            words = words[-(-array.nbytes // 8) :]
+            return array
+
+        values = {name: take(dtype) for name, dtype in plan.cell_types.items()}
+        weights = take(np.float64)
+        persons = take(np.int64) if plan.table.person else None
+        own_persons = take(np.int64) if plan.own_person else None
+        rows = Columns(values, weights, persons if with_persons or plan.keeps_persons else None, own_persons)
+        return Split(rows.take(slice(info.training)), rows.take(slice(info.training, None)), self.left_out)
+
+
+def write_block(path: Path, rows: Columns, training: int) -> BlockInfo:
+    """Write rows, of which the first `training` are not held out. A repeated task replaces the file as a whole."""
+    arrays = [
+        each for each in (*rows.values.values(), rows.weights, rows.persons, rows.own_persons) if each is not None
+    ]
+    unfinished, size, checksum = path.with_name(f"unfinished-{uuid4().hex}"), 0, 0
+    with open_private(unfinished) as file:
+        for array in arrays:
+            data = array.tobytes() + bytes(-array.nbytes % 8)
+            size += file.write(data)
+            checksum += int(np.frombuffer(data, np.uint64).sum())
+    unfinished.replace(path)
+    units = float(rows.weights[:training].sum()), float(rows.weights[training:].sum())
+    return BlockInfo(path.name, training, len(rows) - training, *units, size, checksum % 2**64)
+
+
+def describe_loss(path: Path, reason: str) -> BlockLost:
+    """Return the error for a file of the scratch folder that cannot be used."""
+    return BlockLost(
+        f"{path}: cannot read this block of the table: {reason}. Nothing was sent, and the next attempt rebuilds it"
+    )

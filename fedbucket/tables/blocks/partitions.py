@@ -1,0 +1,173 @@
+"""Divide a table's rows among files, so that all rows of a person, or else all identical rows, are in one file.
+
+The hash is keyed, so that nobody can choose columns which send many distinct rows to one file. Identical rows may be
+any number: their file is read in pieces, and only its distinct rows are remembered. No identifier is written.
+"""
+
+from collections.abc import Iterator
+from hashlib import blake2b
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from fedbucket.tables.blocks.files import BlockInfo, describe_loss, write_block
+from fedbucket.tables.blocks.plan import FIRST_CELL, IS_HELD_OUT, OWN_PERSON, PERSON, STATUS, RowPlan
+from fedbucket.tables.blocks.scratch import open_private
+from fedbucket.tables.columns import Columns, code_persons, person_weights
+from fedbucket.tables.encoding import Floats, Splitter, hold_out_by_content
+from fedbucket.tables.holdout import DuplicateCounter, Words, hash_rows_by_key
+from fedbucket.tables.left_out import USED, LeftOut, find_statuses
+from fedbucket.tables.parsing import ParsedCells
+from fedbucket.tables.reading import Block
+
+
+class Partition(NamedTuple):
+    """A file of `rows` records, of which `piece_rows` fit into memory."""
+
+    path: Path
+    plan: RowPlan
+    rows: int
+    piece_rows: int
+
+    def read(self, size: int) -> Iterator[Words]:
+        """Yield the records in their order, `size` at a time; raises BlockLost."""
+        width = self.plan.record_width
+        if not self.path.is_file() or self.path.stat().st_size != 8 * width * self.rows:
+            raise describe_loss(self.path, "it is missing or incomplete")
+        for start in range(0, self.rows, size):
+            count = min(size, self.rows - start)
+            yield np.fromfile(self.path, np.uint64, count * width, offset=8 * width * start).reshape(count, width)
+
+    def read_pieces(self) -> Iterator[Words]:
+        """Yield the records of a partition by content, after deciding which are held out."""
+        plan, duplicates = self.plan, DuplicateCounter()
+        for records in self.read(self.piece_rows):
+            if plan.holds_out_by_content:
+                cells, agreed = _list_cells(records), len(plan.cell_types)
+                parsed = dict(zip(plan.cell_types, cells[:agreed], strict=True))
+                codes = dict(zip(plan.categories, cells[agreed:], strict=True))
+                indices = duplicates.index(cells)
+                records[:, IS_HELD_OUT] = hold_out_by_content(plan.table, parsed, codes, plan.holdout_key, indices)
+            yield records
+
+
+class Partitioner:
+    """Appends rows to `count` files, whose names start with `stem`.
+
+    Attributes:
+        statuses: how many rows so far have each status of `find_statuses`.
+    """
+
+    def __init__(self, stem: Path, plan: RowPlan, count: int, piece_rows: int) -> None:
+        self._stem, self._plan, self._piece_rows = stem, plan, piece_rows
+        self._paths = [stem.with_name(f"{stem.name}-{index}") for index in range(count)]
+        self._rows = np.zeros(count, np.int64)
+        self.statuses = np.zeros(USED + 1, np.int64)
+
+    def add(self, block: Block) -> None:
+        """Add the next rows of the table."""
+        plan, statuses = self._plan, find_statuses(self._plan.table, block)
+        self.statuses += np.bincount(statuses, minlength=len(self.statuses))
+        is_used = statuses == USED
+        used = _make_records(plan, block, is_used)
+        if plan.table.person is None:
+            self._append(used, hash_rows_by_key(_list_cells(used), plan.partition_key))
+            return
+        # A person's unused rows stay, without their cells: they decide why the person is left out.
+        identifiers = block[plan.table.person]
+        assert isinstance(identifiers, ParsedCells), "blocks need a table of version 2"
+        records = np.zeros((len(statuses), plan.record_width), np.uint64)
+        records[is_used] = used
+        hashes, pseudonyms = _hash_identifiers(identifiers, plan.partition_key)
+        records[:, STATUS], records[:, PERSON] = statuses, pseudonyms
+        self._append(records[~identifiers.missing], hashes[~identifiers.missing])
+
+    def finish(self) -> list[Partition]:
+        """Return the partitions that have rows."""
+        if self._plan.table.person is not None or self._plan.own_person is None:
+            return self._list_partitions()
+        # The hold-out needs identical rows together, and then `min_rows` needs the site's own persons together.
+        by_person = Partitioner(self._stem.with_suffix(".own"), self._plan, len(self._paths), self._piece_rows)
+        for partition in self._list_partitions():
+            for records in partition.read_pieces():
+                persons = records[:, OWN_PERSON]
+                hashes = hash_rows_by_key([persons], self._plan.partition_key)
+                by_person._append(records, np.where(persons == 0, np.arange(len(records), dtype=np.uint64), hashes))
+            partition.path.unlink()
+        return by_person._list_partitions()
+
+    def _list_partitions(self) -> list[Partition]:
+        files = zip(self._paths, self._rows.tolist(), strict=True)
+        return [Partition(path, self._plan, rows, self._piece_rows) for path, rows in files if rows]
+
+    def _append(self, records: Words, hashes: Words) -> None:
+        places = (hashes % np.uint64(len(self._paths))).astype(np.intp)
+        counts = np.bincount(places, minlength=len(self._paths))
+        ordered = np.ascontiguousarray(records)[np.argsort(places, kind="stable")]
+        for path, own in zip(self._paths, np.split(ordered, np.cumsum(counts)[:-1]), strict=True):
+            if len(own):
+                with open_private(path) as file:
+                    file.write(own.data)
+        self._rows += counts
+
+
+def encode_partition(partition: Partition) -> tuple[list[BlockInfo], LeftOut]:
+    """Write a partition's blocks. Return them, and the persons none of whose rows is used. It may be repeated."""
+    plan, blocks, left_out = partition.plan, [], LeftOut()
+    pieces = partition.read(partition.rows) if plan.groups_persons else partition.read_pieces()
+    for index, records in enumerate(pieces):
+        blocks.append(write_records(partition.path.with_name(f"{partition.path.name}-{index}.block"), plan, records))
+        if plan.per_person:
+            distinct, persons = np.unique(records[:, PERSON], return_inverse=True)
+            best = np.zeros(len(distinct), np.int64)
+            np.maximum.at(best, persons, records[:, STATUS].astype(np.int64))
+            left_out = LeftOut(*np.bincount(best, minlength=USED)[:USED].tolist())
+    return blocks, left_out
+
+
+def write_records(path: Path, plan: RowPlan, records: Words) -> BlockInfo:
+    """Write the used records as a block."""
+    is_used, is_held_out = records[:, STATUS] == USED, records[:, IS_HELD_OUT] > 0
+    training = np.flatnonzero(is_used & ~is_held_out)
+    records = records[np.append(training, np.flatnonzero(is_used & is_held_out))]
+    typed = zip(plan.cell_types.items(), _list_cells(records), strict=False)
+    values = {name: cells.astype(dtype, copy=False) for (name, dtype), cells in typed}
+    persons = np.unique(records[:, PERSON], return_inverse=True)[1] if plan.table.person else None
+    weights = person_weights(persons) if plan.per_person and persons is not None else np.ones(len(records))
+    own_persons = records[:, OWN_PERSON].astype(np.int64) if plan.own_person else None
+    return write_block(path, Columns(values, weights, persons, own_persons), len(training))
+
+
+def _make_records(plan: RowPlan, block: Block, is_used: np.ndarray) -> Words:
+    splitter = Splitter(plan.table, holdout_key=plan.holdout_key)
+    splitter.add(block)
+    cells = list(splitter.parsed().values())
+    words = np.zeros((plan.record_width, len(cells[0])), np.uint64)
+    words[STATUS] = USED
+    if plan.holds_out_by_content:
+        cells += splitter.text_codes().values()
+    else:
+        words[IS_HELD_OUT] = splitter.held_out()
+    if plan.own_person is not None:
+        words[OWN_PERSON] = code_persons(block[plan.own_person])[is_used]
+    np.stack(cells, out=words[FIRST_CELL:].view(np.float64))
+    return words.T
+
+
+def _list_cells(records: Words) -> list[Floats]:
+    """Return the records' cells by column. They are copied in short runs, which stay in the CPU cache."""
+    cells = np.empty((records.shape[1] - FIRST_CELL, len(records)), np.uint64)
+    for start in range(0, len(records), 512):
+        cells[:, start : start + 512] = records[start : start + 512, FIRST_CELL:].T
+    return list(cells.view(np.float64))
+
+
+def _hash_identifiers(identifiers: ParsedCells, key: bytes) -> Words:
+    """Return two independent words for each row's person, shape (2, n)."""
+    keyed, digests = blake2b(key=key, digest_size=16), bytearray()
+    for identifier in identifiers.keys:
+        hasher = keyed.copy()
+        hasher.update(identifier.encode(errors="surrogatepass"))
+        digests += hasher.digest()
+    return np.frombuffer(digests, "<u8").reshape(-1, 2)[identifiers.key_indices].T

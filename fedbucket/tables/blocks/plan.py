@@ -1,0 +1,81 @@
+"""How a table's rows are read, and how they are laid out while they are partitioned."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.settings import Category, Table
+from fedbucket.tables.columns import Split, read_split
+
+# A record is a row of 64-bit words: these four, then the bits of the parsed cells, then the codes of categories' texts.
+STATUS, IS_HELD_OUT, PERSON, OWN_PERSON, FIRST_CELL = range(5)
+
+_FORMAT = 1  # of the files; another one makes a client rebuild them
+
+
+@dataclass(frozen=True)
+class RowPlan:
+    """The arguments of `read_split`, and the key of the hash that assigns rows to partitions."""
+
+    table: Table
+    per_person: bool = False
+    with_persons: bool = False
+    holdout_key: bytes = field(default=b"", repr=False)
+    own_person: str | None = None
+    partition_key: bytes = field(default=b"", repr=False)
+
+    def read(self, source: str | Path) -> Split:
+        """Return all rows in memory."""
+        return read_split(
+            source,
+            self.table,
+            self.per_person,
+            with_persons=self.with_persons,
+            holdout_key=self.holdout_key,
+            own_person=self.own_person,
+        )
+
+    @property
+    def digest(self) -> str:
+        """Changes with everything that decides the content of blocks, besides the data."""
+        return sha256(repr([_FORMAT, vars(self) | {"table": self.table.to_bytes()}]).encode())
+
+    @property
+    def wanted(self) -> list[str]:
+        """The columns to read."""
+        return list(dict.fromkeys([*self.table.read_columns, *filter(None, [self.own_person])]))
+
+    @property
+    def cell_types(self) -> dict[str, type[Any]]:
+        """The type of each agreed column, in the order of their names."""
+        columns = self.table.columns
+        return {name: np.int32 if isinstance(columns[name], Category) else np.float64 for name in sorted(columns)}
+
+    @property
+    def categories(self) -> list[str]:
+        """The categories, in the order of their names."""
+        return [name for name, dtype in self.cell_types.items() if dtype is np.int32]
+
+    @property
+    def keeps_persons(self) -> bool:
+        """Whether sums get the person of each row."""
+        return self.table.needs_persons or (self.with_persons and self.table.person is not None)
+
+    @property
+    def groups_persons(self) -> bool:
+        """Whether each block must have all rows of its persons."""
+        return self.table.person is not None or self.own_person is not None
+
+    @property
+    def holds_out_by_content(self) -> bool:
+        """Whether the hold-out must see all identical rows."""
+        return self.table.holds_out_rows and self.table.person is None
+
+    @property
+    def record_width(self) -> int:
+        """The words of a record."""
+        codes = len(self.categories) if self.holds_out_by_content else 0
+        return FIRST_CELL + len(self.table.columns) + codes

@@ -1,0 +1,54 @@
+"""The size of a table, found without parsing a cell."""
+
+from collections.abc import Iterator
+from itertools import accumulate
+from pathlib import Path
+
+from fedbucket.exchange.settings import FileFormat
+from fedbucket.tables import limits
+from fedbucket.tables.delimited import open_bytes
+from fedbucket.tables.sources import declaration_of, detect_kind, list_shards, open_file
+
+_NARROWEST = 8  # a row's weight, person and hashes take about as much memory as this many values
+_CHUNK_BYTES = 2**22
+_SMALL_FILE = 2**23  # bytes of a workbook or statistical file that is not worth a second reading
+
+
+def rows_within(values: int, columns: int) -> int:
+    """Return how many rows of this width take the memory of `values` values."""
+    return max(1, values // max(columns, _NARROWEST))
+
+
+def is_large(source: str | Path, columns: int) -> bool:
+    """Return whether so many columns of a table are better kept on disk; raises TaskError if it cannot be read."""
+    path = Path(source)
+    if path.is_file() and path.stat().st_size < _SMALL_FILE and detect_kind(path) in ("workbook", "statistical"):
+        return False
+    most = rows_within(limits.LARGE_VALUES, columns)
+    return any(rows > most for rows in accumulate(_count_in_steps(source)))
+
+
+def count_rows(source: str | Path) -> int:
+    """Return an upper bound on a table's rows: in text, every line counts. Raises TaskError."""
+    return sum(_count_in_steps(source))
+
+
+def _count_in_steps(source: str | Path) -> Iterator[int]:
+    for shard in list_shards(Path(source)):
+        yield from _count_shard(shard, declaration_of(source))
+
+
+def _count_shard(shard: Path, declared: FileFormat) -> Iterator[int]:
+    kind = detect_kind(shard)
+    if kind == "text":
+        with open_bytes(shard) as file:
+            while chunk := file.read(_CHUNK_BYTES):
+                yield max(chunk.count(b"\n"), chunk.count(b"\r") if b"\r" in chunk else 0)
+        return
+    table = open_file(shard, declared)  # refuses a damaged file, or a missing library
+    if kind == "parquet":
+        from pyarrow import parquet
+
+        yield parquet.read_metadata(shard).num_rows
+    else:
+        yield from (len(column) for (column,) in table.read([0], lambda share: None))

@@ -1,0 +1,197 @@
+"""A site's rows behind one interface, whether they are in memory or in blocks."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, Self
+
+import numpy as np
+
+from fedbucket import __version__
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.errors import BlockLost
+from fedbucket.exchange.settings import Table
+from fedbucket.tables import limits
+from fedbucket.tables.blocks.building import Engine, Result, build_blocks, map_here, read_manifest, with_progress
+from fedbucket.tables.blocks.files import BlockFile
+from fedbucket.tables.blocks.plan import RowPlan
+from fedbucket.tables.blocks.scratch import Lease, empty_folder, scratch_root
+from fedbucket.tables.blocks.size import is_large, rows_within
+from fedbucket.tables.columns import Columns, Split, join_columns
+from fedbucket.tables.holdout import hash_rows_by_key
+from fedbucket.tables.left_out import LeftOut
+from fedbucket.tables.sources import declaration_of, fingerprint
+
+
+class RowCounts(NamedTuple):
+    """The counts of a whole table. Units are rows or, if those are protected, persons."""
+
+    training: int
+    held_out: int
+    training_units: int
+    held_out_units: int
+    left_out: LeftOut
+    parsed_rows: int
+    skipped_lines: int
+
+
+class TableRows(ABC):
+    """A table's rows, in one or more parts.
+
+    Attributes:
+        sampled_share: the share of the rows in the default `sample`.
+
+    Example:
+        with open_rows("visits.parquet", table) as rows:
+            oldest = max(part.training.values["age"].max() for part in rows.parts())
+    """
+
+    counts: RowCounts
+    sampled_share = 1.0
+
+    @abstractmethod
+    def parts(self, with_persons: bool = False) -> Iterator[Split]:
+        """Yield the parts. Each has whole persons, with indices of its own, and the first has `left_out`.
+
+        Args:
+            with_persons: keep persons that blocks have, although the sums do not need them.
+        """
+
+    def map(self, function: Callable[[Split], Result]) -> Iterator[Result]:
+        """Yield the result for each part, in order. The function may be pickled and run by the site's workers."""
+        return map(function, self.parts())
+
+    def sample(self, most_rows: int | None = None) -> Split:
+        """Return about so many rows of whole persons, the same at every call. None selects `sampled_share`."""
+        counts = self.counts
+        share = self.sampled_share if most_rows is None else most_rows / max(counts.training + counts.held_out, 1)
+        training, held_out, first_person = list[Columns](), list[Columns](), 0
+        for part in self.parts(with_persons=True):
+            for rows, drawn in zip(part, (training, held_out), strict=True):
+                if rows.persons is not None:
+                    rows = replace(rows, persons=rows.persons + first_person)
+                drawn.append(_draw_persons(rows, share, first_person))
+            first_person += len(part.training) + len(part.held_out)
+        return Split(_join(training), _join(held_out), counts.left_out, counts.parsed_rows, counts.skipped_lines)
+
+    def is_intact(self) -> bool:
+        """Return whether all parts are still there."""
+        return True
+
+    def close(self) -> None:  # noqa: B027 - rows in memory hold nothing else
+        """Release the files. Garbage collection does that too."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class MemoryRows(TableRows):
+    """Rows in one part."""
+
+    def __init__(self, split: Split) -> None:
+        self._split = split
+        training, held_out = split
+        units = round(float(training.weights.sum())), round(float(held_out.weights.sum()))
+        self.counts = RowCounts(
+            len(training), len(held_out), *units, split.left_out, split.parsed_rows, split.skipped_lines
+        )
+
+    def parts(self, with_persons: bool = False) -> Iterator[Split]:
+        yield self._split
+
+    def sample(self, most_rows: int | None = None) -> Split:
+        return self._split if most_rows is None else super().sample(most_rows)
+
+
+class BlockRows(TableRows):
+    """Rows in the blocks of a leased folder, which are built unless they are there; raises TaskError."""
+
+    def __init__(self, source: str | Path, plan: RowPlan, lease: Lease, engine: Engine = map_here) -> None:
+        self._source, self._lease, self._engine = source, lease, engine
+        try:
+            with lease.writing():
+                manifest = read_manifest(lease.path)
+                if manifest is None:
+                    empty_folder(lease.path)
+                    manifest = build_blocks(source, plan, lease.path, engine)
+        except BaseException:
+            lease.release()
+            raise
+        self._manifest, blocks = manifest, manifest.blocks
+        self._files = [BlockFile(lease.path / manifest.build, plan, info, LeftOut()) for info in blocks]
+        self._files[0] = self._files[0]._replace(left_out=manifest.left_out)
+        self.counts = RowCounts(
+            sum(each.training for each in blocks),
+            sum(each.held_out for each in blocks),
+            round(sum(each.training_units for each in blocks)),
+            round(sum(each.held_out_units for each in blocks)),
+            manifest.left_out,
+            manifest.parsed_rows,
+            manifest.skipped_lines,
+        )
+        sampled = rows_within(limits.SAMPLE_VALUES, len(plan.table.columns))
+        self.sampled_share = sampled / max(self.counts.training + self.counts.held_out, sampled)
+
+    def parts(self, with_persons: bool = False) -> Iterator[Split]:
+        return self._follow(file.read(with_persons) for file in self._files)
+
+    def map(self, function: Callable[[Split], Result]) -> Iterator[Result]:
+        return self._follow(self._engine(partial(_apply, function), self._files))
+
+    def is_intact(self) -> bool:
+        return read_manifest(self._lease.path) == self._manifest
+
+    def close(self) -> None:
+        self._lease.release()
+
+    def _follow(self, results: Iterator[Result]) -> Iterator[Result]:
+        try:
+            yield from with_progress(self._source, results, [file.info.size for file in self._files])
+        except BlockLost:
+            if self.is_intact():  # otherwise the next attempt sees the loss, or another process has rebuilt them
+                empty_folder(self._lease.path)
+            raise
+
+
+def open_rows(
+    source: str | Path,
+    table: Table,
+    per_person: bool = False,
+    *,
+    with_persons: bool = False,
+    holdout_key: bytes = b"",
+    own_person: str | None = None,
+    scratch: str | Path | None = None,
+) -> TableRows:
+    """Return the rows of `read_split`: in memory or, if they are many, in temporary blocks below `scratch`."""
+    plan = RowPlan(table, per_person, with_persons, holdout_key, own_person, partition_key=holdout_key)
+    if table.version == 1 or table.encoder is not None or not is_large(source, len(plan.wanted)):
+        return MemoryRows(plan.read(source))
+    return BlockRows(source, plan, Lease(scratch_root(scratch), name_blocks(source, plan, fingerprint(Path(source)))))
+
+
+def name_blocks(source: str | Path, plan: RowPlan, data_version: object) -> str:
+    """Return a name that changes whenever the blocks would."""
+    return sha256(repr([__version__, plan.digest, declaration_of(source).to_bytes(), data_version]).encode())[:32]
+
+
+def _draw_persons(rows: Columns, share: float, first_row: int) -> Columns:
+    """Return each person's rows with probability `share`. A row that names nobody is a person of its own."""
+    units = first_row + np.arange(len(rows)) if rows.persons is None else rows.persons
+    if rows.persons is None and rows.own_persons is not None:
+        units = np.where(rows.own_persons == 0, -units, rows.own_persons)
+    return rows.take(np.flatnonzero(hash_rows_by_key([units], b"sample") / 2.0**64 <= share))
+
+
+def _apply(function: Callable[[Split], Result], file: BlockFile) -> Result:
+    return function(file.read())
+
+
+def _join(parts: list[Columns]) -> Columns:
+    persons = [part.persons for part in parts if part.persons is not None]
+    return replace(join_columns(parts), persons=np.concatenate(persons) if persons else None)

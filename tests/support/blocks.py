@@ -1,0 +1,42 @@
+"""Small tables that are treated as large ones."""
+
+import numpy as np
+import pandas as pd
+
+from fedbucket.tables import limits
+from fedbucket.tables.blocks.scratch import VARIABLE, scratch_root
+
+BLOCK_ROWS = 300
+
+
+def use_tiny_blocks(monkeypatch, folder):
+    """Put narrow tables of more than 500 rows into blocks, and return the folder of these."""
+    monkeypatch.setattr(limits, "LARGE_VALUES", 8 * 500)
+    monkeypatch.setattr(limits, "SAMPLE_VALUES", 8 * 500)
+    monkeypatch.setattr(limits, "BLOCK_VALUES", 8 * BLOCK_ROWS)
+    monkeypatch.setenv(VARIABLE, str(folder / "scratch"))
+    return scratch_root()
+
+
+def visits(seed=0, rows=1200):
+    """Return rows with copies, missing cells, a rare outcome, and persons in two spellings."""
+    random = np.random.default_rng(seed)
+    age = random.normal(60, 10, rows).round()
+    risk = (1 / (1 + np.exp((65 - age) / 10))).round(3)
+    frame = pd.DataFrame({"age": age, "risk": risk, "months": (random.exponential(5 / risk) + 0.1).round(1)})
+    frame["ward"] = random.choice(["a", "b", "c"], rows)
+    frame["y"] = np.where(random.random(rows) < 0.05, "", np.where(random.random(rows) < risk, "1", "0"))
+    frame.loc[:1, "age"] = np.nan
+    frame = frame.iloc[np.append([0, 1], random.integers(rows, size=rows - 2))].reset_index(drop=True)
+    persons = random.integers(rows // 3, size=rows)
+    frame["id"] = [f"{random.choice(['p', 'P'])}{seed}x{each}" if each > 3 else "" for each in persons]
+    frame["rare"] = np.where(frame.index.isin([5, 6, 7]), "yes", "no")
+    return frame
+
+
+def write_parts(folder, frame):
+    """Write three files, across which persons and identical rows are spread."""
+    folder.mkdir(exist_ok=True)
+    for part in range(3):
+        frame[part::3].to_parquet(folder / f"part-{part}.parquet", index=False)
+    return folder
