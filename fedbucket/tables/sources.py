@@ -41,6 +41,7 @@ class Source(str):
 
     declared = FileFormat()
     images: RemoteImages | None = None  # where the images are, if the folder has only their names
+    scratch: Path | None = None  # the site's setting
 
     @classmethod
     def of(cls, path: str | Path, declared: FileFormat | None) -> Self:
@@ -48,12 +49,18 @@ class Source(str):
         source = cls(path)
         source.declared = declared or FileFormat()
         source.images = remote_images_of(path)
+        source.scratch = scratch_of(path)
         return source
 
 
 def remote_images_of(source: str | Path) -> RemoteImages | None:
     """Return the images that a path carries; None if they are files beside it."""
     return source.images if isinstance(source, Source) else None
+
+
+def scratch_of(source: str | Path) -> Path | None:
+    """Return the scratch folder that a path carries; None selects the default."""
+    return source.scratch if isinstance(source, Source) else None
 
 
 def declaration_of(source: str | Path) -> FileFormat:

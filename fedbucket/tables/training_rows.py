@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.exchange.settings import Table
-from fedbucket.tables.columns import Columns, join_columns, read_split
+from fedbucket.tables.columns import Columns, Split, join_columns, read_split
 from fedbucket.tables.encoding import Splitter
 from fedbucket.tables.parsing import read_blocks
 
@@ -26,13 +26,18 @@ def read_training_rows(
     """
     own_person = None if table.person else own_person
     split = read_split(path, table, with_persons=True, holdout_key=holdout_key, own_person=own_person)
+    return list_training_rows(split, with_held_out)
+
+
+def list_training_rows(split: Split, with_held_out: bool = False) -> tuple[Columns, NDArray[np.int64]]:
+    """Return what `read_training_rows` does, of rows that have been read."""
     parts = list(split) if with_held_out else [split.training]
     rows, named = join_columns(parts), [part.persons for part in parts if part.persons is not None]
     persons = np.concatenate(named) if named else np.arange(len(rows))
     if rows.own_persons is not None:
         _, first_rows, person_of_row = np.unique(rows.own_persons, return_index=True, return_inverse=True)
         persons = np.where(rows.own_persons == 0, persons, first_rows[person_of_row])
-    return Columns(rows.values, rows.weights), persons
+    return Columns(rows.values, np.ones(len(rows))), persons
 
 
 def read_all_rows(path: str | Path, table: Table) -> Columns:

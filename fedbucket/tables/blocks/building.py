@@ -74,7 +74,7 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     before, rows = fingerprint(Path(source)), count_rows(source)
     if rows > limits.MAX_ROWS:
         refuse_too_many_rows(source, plan.wanted[0], limits.MAX_ROWS)
-    require_space(folder.parent, 2 * 8 * plan.record_width * rows)  # a partition stays until its blocks are written
+    require_space(folder.parent, plan.disk_per_row * rows)
     log.info("dividing about %s rows into blocks in %s", f"{rows:,}", folder.parent)
     build, block_rows = folder / uuid4().hex, rows_within(limits.BLOCK_VALUES, len(plan.wanted))
     build.mkdir(0o700)

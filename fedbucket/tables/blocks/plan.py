@@ -79,3 +79,8 @@ class RowPlan:
         """The words of a record."""
         codes = len(self.categories) if self.holds_out_by_content else 0
         return FIRST_CELL + len(self.table.columns) + codes
+
+    @property
+    def disk_per_row(self) -> int:
+        """The most bytes that a row takes during a build: a partition stays until its blocks are written."""
+        return 2 * 8 * self.record_width

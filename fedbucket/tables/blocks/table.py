@@ -22,7 +22,7 @@ from fedbucket.tables.blocks.size import is_large, rows_within
 from fedbucket.tables.columns import Columns, Split, join_columns
 from fedbucket.tables.holdout import hash_rows_by_key
 from fedbucket.tables.left_out import LeftOut
-from fedbucket.tables.sources import declaration_of, fingerprint
+from fedbucket.tables.sources import declaration_of, fingerprint, scratch_of
 
 
 class RowCounts(NamedTuple):
@@ -65,8 +65,12 @@ class TableRows(ABC):
 
     def sample(self, most_rows: int | None = None) -> Split:
         """Return about so many rows of whole persons, the same at every call. None selects `sampled_share`."""
+        rows = self.counts.training + self.counts.held_out
+        return self.sample_share(self.sampled_share if most_rows is None else most_rows / max(rows, 1))
+
+    def sample_share(self, share: float) -> Split:
+        """Return a sample that has each person with probability `share`."""
         counts = self.counts
-        share = self.sampled_share if most_rows is None else most_rows / max(counts.training + counts.held_out, 1)
         training, held_out, first_person = list[Columns](), list[Columns](), 0
         for part in self.parts(with_persons=True):
             for rows, drawn in zip(part, (training, held_out), strict=True):
@@ -104,8 +108,8 @@ class MemoryRows(TableRows):
     def parts(self, with_persons: bool = False) -> Iterator[Split]:
         yield self._split
 
-    def sample(self, most_rows: int | None = None) -> Split:
-        return self._split if most_rows is None else super().sample(most_rows)
+    def sample_share(self, share: float) -> Split:
+        return self._split if share >= 1 else super().sample_share(share)
 
 
 class BlockRows(TableRows):
@@ -172,7 +176,8 @@ def open_rows(
     plan = RowPlan(table, per_person, with_persons, holdout_key, own_person, partition_key=holdout_key)
     if table.version == 1 or table.encoder is not None or not is_large(source, len(plan.wanted)):
         return MemoryRows(plan.read(source))
-    return BlockRows(source, plan, Lease(scratch_root(scratch), name_blocks(source, plan, fingerprint(Path(source)))))
+    root = scratch_root(scratch or scratch_of(source))
+    return BlockRows(source, plan, Lease(root, name_blocks(source, plan, fingerprint(Path(source)))))
 
 
 def name_blocks(source: str | Path, plan: RowPlan, data_version: object) -> str:
