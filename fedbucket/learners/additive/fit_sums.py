@@ -22,6 +22,7 @@ LARGEST_RESIDUAL = 100.0  # in standard deviations of the target: also without p
 _LARGEST_FEATURE, _LARGEST_WEIGHT = 100.0, 1e6  # that a client accepts from the parent
 _SMALLEST_SCALE = 1e-100
 _DENSE_ELEMENTS = 2**21  # of the feature matrix at a time
+_DENSE_ROWS = 2048  # at a time, so that a block's features stay in the CPU cache
 
 
 @dataclass(frozen=True)
@@ -98,10 +99,15 @@ class Design:
         """The L2 norm of each row's features, shape (n,). The constant feature makes it at least 1."""
         squares = np.ones(self._rows)
         for _, matrix, at in self._parts:
-            gram, upper, lower = matrix @ matrix.T, at.fraction, 1 - at.fraction
-            diagonal = np.diagonal(gram)
-            squares += lower**2 * diagonal[at.lower] + upper**2 * diagonal[at.upper]
-            squares += 2 * lower * upper * gram[at.lower, at.upper]
+            gram = matrix @ matrix.T
+            diagonal = gram.diagonal().copy()
+            if at.lower is at.upper:
+                squares += diagonal.take(at.lower)
+                continue
+            upper, lower = at.fraction, 1 - at.fraction
+            with_next_node = np.append(gram.diagonal(1), 0)
+            squares += lower**2 * diagonal.take(at.lower) + upper**2 * diagonal.take(at.upper)
+            squares += 2 * lower * upper * with_next_node.take(at.lower)
         return np.sqrt(squares)
 
     def gradient(self, residuals: Floats) -> Floats:
@@ -114,17 +120,17 @@ class Design:
     def curvature(self, weights: Floats) -> Floats:
         """Return Xᵀ·diag(w)·X for each column w of `weights`, shape (columns, features, features)."""
         total = np.zeros((weights.shape[1], self._features, self._features))
-        step = max(1, _DENSE_ELEMENTS // self._features)
+        step = max(1, min(_DENSE_ROWS, _DENSE_ELEMENTS // self._features))
         for start in range(0, self._rows if weights.shape[1] else 0, step):
             rows = slice(start, start + step)
-            dense = np.ones((len(weights[rows]), self._features))
+            dense = np.ones((self._features, len(weights[rows])))  # each feature is contiguous
             for block, matrix, at in self._parts:
-                dense[:, block.features] = Position(at.lower[rows], at.upper[rows], at.fraction[rows]).interpolate(
-                    matrix
-                )
+                features = dense[block.features]
+                np.multiply(matrix.T.take(at.lower[rows], axis=1), 1 - at.fraction[rows], out=features)
+                features += matrix.T.take(at.upper[rows], axis=1) * at.fraction[rows]
             for matrix, own in zip(total, weights[rows].T, strict=True):
-                scaled = dense * np.sqrt(own)[:, None]
-                matrix += scaled.T @ scaled
+                scaled = dense * np.sqrt(own)
+                matrix += scaled @ scaled.T
         return total
 
 

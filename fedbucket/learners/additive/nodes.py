@@ -25,7 +25,7 @@ class Position:
     """The rows of one column, as points between two of its nodes.
 
     Attributes:
-        lower, upper: shape (n,): the nodes, counted within the column.
+        lower, upper: shape (n,): the nodes, counted within the column. They are adjacent, or equal with fraction 0.
         fraction: shape (n,), from 0 at `lower` to 1 at `upper`.
     """
 
@@ -38,10 +38,12 @@ class Position:
 
         Only elementwise IEEE operations are used, so a row's result does not depend on the other rows.
         """
-        if self.lower is self.upper:
-            return np.asarray(at_nodes[self.lower], np.float64)
-        fraction = self.fraction[:, None]
-        return np.asarray(at_nodes[self.lower] * (1 - fraction) + at_nodes[self.upper] * fraction, np.float64)
+        at_nodes = np.asarray(at_nodes, np.float64)
+        values: Floats = at_nodes.take(self.lower, axis=0)
+        if self.lower is not self.upper:
+            values *= (1 - self.fraction)[:, None]
+            values += at_nodes.take(self.upper, axis=0) * self.fraction[:, None]
+        return values
 
     def accumulate(self, weights: Floats, nodes: int) -> Floats:
         """Return the transpose of `interpolate` for one value per row: shape (nodes,) from shape (n,)."""
@@ -91,12 +93,17 @@ class Term:
             levels = rows[self.name]
             return Position(levels, levels, np.zeros(len(levels)))
         knots, values = self.knots(all_knots), within_agreed_range(self.column, rows[self.name])
-        missing = np.isnan(values)
-        values = np.clip(np.where(missing, knots[0], values), knots[0], knots[-1])
-        upper = np.maximum(np.searchsorted(knots, values), 1)
-        low, width = knots[upper - 1], np.diff(knots)[upper - 1]
-        fraction = np.divide(values - low, width, out=np.zeros(len(values)), where=width > 0)
-        return Position(np.where(missing, KNOTS, upper - 1), np.where(missing, KNOTS, upper), fraction)
+        missing = np.flatnonzero(np.isnan(values))
+        values = np.clip(values, knots[0], knots[-1])
+        values[missing] = knots[0]
+        # Counting the knots below each value is faster than a binary search, which mispredicts its branches.
+        is_above = values > knots[1:-1, None]
+        lower = is_above.view(np.uint8).sum(axis=0, dtype=np.uint8).astype(np.intp)
+        upper, widths = lower + 1, np.diff(knots)
+        values -= knots.take(lower)
+        values /= np.where(widths > 0, widths, np.inf).take(lower)
+        lower[missing] = upper[missing] = KNOTS
+        return Position(lower, upper, values)
 
 
 def terms_of(table: Table) -> list[Term]:

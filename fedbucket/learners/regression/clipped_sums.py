@@ -29,6 +29,7 @@ EDGES = 2.0 ** np.arange(-9, 10, 0.5)  # the upper ends of the bins of whitened 
 OUTLIER_SHARE = 2 / 3  # of the first round's budget, if any term is numeric
 _LARGEST = 1e12  # of the parent's whitening, coefficients and caps, and of an exposure: all products stay finite
 _LARGEST_LOG = 30.0
+_TILE = 1024  # rows that stay in the CPU cache
 
 
 class Caps(NamedTuple):
@@ -225,9 +226,18 @@ class ClippedSums:
 
 
 def _multiply(matrix: Floats, columns: Floats) -> Floats:
-    product = np.zeros((len(matrix), columns.shape[1]))
-    for factors, line in zip(matrix.T, columns, strict=True):
-        product += factors[:, None] * line
+    """Return matrix·columns. Unlike BLAS, a sparse product adds each column's terms in a fixed order.
+
+    The last tile is padded, so that no column falls into a scalar remainder loop, which might round differently.
+    """
+    from scipy.sparse import csr_array  # imported lazily: the parent has no SciPy
+
+    factors, count = csr_array(matrix), columns.shape[1]
+    product, tile = np.empty((len(matrix), count)), np.zeros((len(columns), _TILE))
+    for start in range(0, count, _TILE):
+        width = min(_TILE, count - start)
+        tile[:, :width] = columns[:, start : start + width]
+        product[:, start : start + width] = (factors @ tile)[:, :width]
     return product
 
 

@@ -41,9 +41,19 @@ def bin_rows(table: Table, cuts: Floats, rows: Parsed) -> list[NDArray[np.intp]]
         if isinstance(column, Category):
             bins.append(rows[name].astype(np.intp))
         else:
-            # NaN sorts after infinity, and so after the added last cut.
-            bins.append(np.searchsorted(np.append(next(own_cuts), np.inf), as_float32(column, rows[name]), "right"))
+            bins.append(_count_cuts(next(own_cuts), as_float32(column, rows[name])))
     return bins
+
+
+def _count_cuts(cuts: Floats, values: Floats) -> NDArray[np.intp]:
+    """Return how many cuts are at most each value, and one more than all for NaN: a binary search without branches."""
+    bits = (len(cuts) + 1).bit_length()
+    padded = np.append(cuts, np.full(2**bits - len(cuts), np.inf))
+    counts = np.zeros(len(values), np.min_scalar_type(2**bits - 1))
+    for bit in reversed(range(bits)):
+        is_below = values < padded[2**bit - 1 :].take(counts)  # never for NaN
+        counts += (~is_below).view(np.uint8) * counts.dtype.type(2**bit)
+    return np.asarray(np.minimum(counts, len(cuts) + 1), np.intp)
 
 
 class BinFinder:

@@ -1,0 +1,76 @@
+"""A client's CPU time for the sums of a whole study, beside an earlier release: `python -m benchmarks.tables.kernels`.
+
+The earlier release proposes the settings, and both versions run them. It is taken from the checkout's Git history.
+"""
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import click
+import numpy as np
+
+ROOT = Path(__file__).parents[2]
+STUDIES = {"additive": ["--model", "additive"], "private GLM": ["--model", "glm", "--epsilon", "4"]}
+
+
+def time_sums(federation: Path, table: str) -> float:
+    """Return the CPU seconds of a client's sums over all rounds, with the fedbucket that is first on the path."""
+    from fedbucket.exchange.settings import read_federation
+    from fedbucket.exchange.sums import Total
+    from fedbucket.learners.sums.plans import learner_of
+    from fedbucket.tables.columns import read_split
+
+    settings = read_federation(federation)
+    assert settings.table is not None
+    assert settings.guarantee is not None
+    learner, split = learner_of(settings), read_split(table, settings.table, settings.protects_persons)
+    state, seconds, random = learner.initial_state(), 0.0, np.random.default_rng(0)
+    for round_, planned in enumerate(learner.plan):
+        start = time.process_time()
+        total = learner.row_sum(round_, state, split)
+        seconds += time.process_time() - start
+        noise_sd = learner.study.noise_at(planned.share)
+        state = learner.advance(round_, state, Total(total + random.normal(0, noise_sd, planned.size), noise_sd))
+    return seconds
+
+
+def _run_python(source: Path, folder: Path, *arguments: str) -> str:
+    environment = os.environ | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}
+    command = [sys.executable, "-P", *arguments]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise click.ClickException(f"{' '.join(arguments)} failed:\n{done.stderr}")
+    return done.stdout
+
+
+@click.command()
+@click.option("--rows", type=click.IntRange(1000), default=300_000, show_default=True)
+@click.option("--against", default="a625a72c", show_default=True, help="The earlier commit. The default is 0.3.0.")
+@click.option("--study", type=Path, hidden=True)
+def main(rows: int, against: str, study: Path | None) -> None:
+    """Print both versions' CPU seconds, and their ratio."""
+    if study:
+        click.echo(time_sums(study / "federation.toml", "site.csv"))
+        return
+    from benchmarks.tables.reading import write_table
+
+    with TemporaryDirectory() as earlier, TemporaryDirectory() as scratch:
+        folder = Path(scratch)
+        archive = subprocess.check_output(["git", "archive", against, "fedbucket"], cwd=ROOT)
+        subprocess.run(["tar", "-x", "-C", earlier], input=archive, check=True)
+        write_table(folder / "site.csv", rows)
+        click.echo(f"{'CPU seconds':<13}{against:>10}{'now':>8}{'ratio':>8}")
+        for index, (label, options) in enumerate(STUDIES.items()):
+            name = f"study-{index}"
+            _run_python(Path(earlier), folder, "-m", "fedbucket", "new", name, "--from", "site.csv", *options)
+            before = float(_run_python(Path(earlier), folder, __file__, "--study", name))
+            now = float(_run_python(ROOT, folder, __file__, "--study", name))
+            click.echo(f"{label:<13}{before:10.1f}{now:8.1f}{now / before:8.2f}")
+
+
+if __name__ == "__main__":
+    main()

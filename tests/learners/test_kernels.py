@@ -1,0 +1,23 @@
+"""The fast kernels of the table models, against their plain definitions."""
+
+import numpy as np
+import pytest
+
+from fedbucket.learners.regression.clipped_sums import _multiply
+from fedbucket.learners.trees.binning import _count_cuts
+
+
+def test_a_rows_product_has_the_same_bits_at_any_position_and_among_any_number_of_rows():
+    random = np.random.default_rng(0)
+    matrix, columns = random.normal(0, 1e12, (9, 31)), random.normal(size=(31, 2051))
+    product = _multiply(matrix, columns)
+    np.testing.assert_allclose(product, matrix @ columns, atol=1)
+    for dropped in (1, 2, 3, 7, 1024, 2050, 2051):
+        np.testing.assert_array_equal(_multiply(matrix, columns[:, dropped:]), product[:, dropped:])
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 3, 62, 63, 254, 255, 1022])
+def test_bins_are_those_of_a_binary_search(count):
+    cuts = np.sort(np.random.default_rng(0).integers(100, size=count)).astype(float)
+    values = np.append(np.arange(-1, 101, 0.5), np.nan)
+    np.testing.assert_array_equal(_count_cuts(cuts, values), np.searchsorted(np.append(cuts, np.inf), values, "right"))
