@@ -2,6 +2,7 @@
 
 import atexit
 import gc
+import os
 import sys
 from collections.abc import Mapping
 from difflib import get_close_matches
@@ -79,6 +80,8 @@ GROUPS: Mapping[str, str] = {
     "parent": "Coordinate federations without cloud functions.",
     "privacy": "Manage privacy ledgers, calibrate noise and audit a mechanism.",
 }
+# A script under torchrun may still call the short commands, such as `client fetch`, from one of its ranks.
+_NOT_FOR_RANKS = ("run", "emulate", "statistics", "parent run", "client run", "client personalize")
 _ELSEWHERE = "fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem for Linux (WSL)"
 
 
@@ -115,6 +118,12 @@ class Commands(click.Group):
         if not context.resilient_parsing and not name.startswith("-") and name not in self.list_commands(context):
             nearest = " or ".join(f"`fedbucket {each}`" for each in find_nearest_commands(self._before, name))
             context.fail(f"No such command {name!r}." + (f" Did you mean {nearest}?" if nearest else ""))
+        has_ranks = "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1"
+        if has_ranks and self._before + name in _NOT_FOR_RANKS:
+            raise click.ClickException(
+                f"every rank of torchrun would repeat `fedbucket {self._before}{name}`, so it was not started. Run it "
+                "without torchrun. Only `fedbucket client job` divides its work among ranks"
+            )
         return super().resolve_command(context, args)
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:

@@ -1,8 +1,11 @@
 """`fedbucket client job`: taking part as a job of a cloud."""
 
+import logging
 import os
+import signal
 import tempfile
 import time
+from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
 
@@ -11,10 +14,15 @@ import click
 from fedbucket.commands.terminal import heed_sigterm
 from fedbucket.deployment.client_side import job
 from fedbucket.deployment.job_polling import JobPolling
+from fedbucket.deployment.torchrun import Launch, find_launch, join_ranks, serve_rank_zero
 from fedbucket.exchange.endings import PAUSED
-from fedbucket.exchange.errors import TrainingPaused
+from fedbucket.exchange.errors import FedbucketError, TrainingPaused
+from fedbucket.exchange.settings import client_from_environment
 from fedbucket.exchange.triggers import logs
 from fedbucket.exchange.triggers.dispatch import on_timer
+from fedbucket.learners.ranks import Ranks
+
+log = logging.getLogger(__name__)
 
 
 @click.command(name="job")
@@ -26,12 +34,44 @@ def command() -> None:
     checkpoint, or with 1 if anything failed.
 
     FEDBUCKET_POLL_SECONDS limits the polling. Its default is 1800 in a cloud's job, and elsewhere 0, for one poll.
+
+    Under torchrun, the ranks divide the examples of private PyTorch rounds. Rank 0 alone adds noise, charges and
+    uploads, and computes all other studies.
     """
     logs.log_as_json()
-    is_shutting_down = heed_sigterm()
+    launch = find_launch(os.environ)
+    if launch is None:
+        _answer_rounds(heed_sigterm())
+    else:
+        _run_rank(launch)
+
+
+def _run_rank(launch: Launch) -> None:
+    try:
+        settings = client_from_environment(os.environ)
+        group = join_ranks(launch, settings, os.environ)
+        if launch.rank:
+            # torchrun signals all ranks at once, and rank 0 needs the others until its next checkpoint.
+            for number in (signal.SIGTERM, signal.SIGINT):
+                signal.signal(number, lambda *_: None)
+            with tempfile.TemporaryDirectory() as data:
+                serve_rank_zero(group, launch, settings, Path.cwd(), Path(data))
+            return
+    except FedbucketError as error:
+        fields = {"outcome": "failed"}
+        log.error("rank %d failed: %s: %s", launch.rank, type(error).__name__, error, extra={"fields": fields})
+        raise SystemExit(1) from None
+    has_sigterm = heed_sigterm()
+    try:
+        _answer_rounds(lambda: has_sigterm() or group.is_broken, group)
+    finally:
+        group.dismiss()
+
+
+def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = None) -> None:
     polling = JobPolling(os.environ, time.monotonic, time.sleep)
     with tempfile.TemporaryDirectory() as data:
-        side = cache(partial(job, os.environ, Path.cwd(), Path(data), is_shutting_down, polling.observe))
+        side = cache(partial(job, os.environ, Path.cwd(), Path(data), is_shutting_down, polling.observe, ranks))
         try:
             polling.run(partial(on_timer, side), is_shutting_down)
         except TrainingPaused:

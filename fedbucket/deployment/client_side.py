@@ -31,6 +31,7 @@ from fedbucket.exchange.stores import open_store
 from fedbucket.exchange.triggers.dispatch import Side
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.learners.kinds import task_needs_torch
+from fedbucket.learners.ranks import Ranks
 from fedbucket.learners.site import SiteAccess
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ def deployed(
     *,
     is_function: bool = True,
     environment: Mapping[str, str] = _NOTHING,
+    ranks: Ranks | None = None,
 ) -> Client:
     """Return the client of `settings`, with its buckets.
 
@@ -57,6 +59,7 @@ def deployed(
         is_function: whether the client runs in a cloud function, and so must pause before it is killed at its time
             limit.
         environment: the environment variables, in which a cloud's secret manager may provide private keys.
+        ranks: the other processes of a job under torchrun.
 
     Raises:
         SettingsError: there is no `state`, or no such device.
@@ -74,7 +77,7 @@ def deployed(
         open_parent=lambda agreement: opened(parent_url(agreement, source)),
         inbox=opened(settings.inbox) if settings.inbox is not None else None,
         state=state,
-        learn=SiteUpdates(SiteAccess(settings, folder, data, is_deployed=True, state=state)),
+        learn=SiteUpdates(SiteAccess(settings, folder, data, is_deployed=True, state=state, ranks=ranks)),
         normals=system_normals,
         time_limit=settings.time_limit,
         pace=pace(time.monotonic, settings.time_limit),
@@ -127,6 +130,7 @@ def job(
     data: Path,
     is_shutting_down: Callable[[], bool],
     observe: rounds.Observer = lambda *_: None,
+    ranks: Ranks | None = None,
 ) -> Side:
     """Return the handlers of a cloud job, which sweeps like the functions' timer but has no time limit.
 
@@ -147,7 +151,9 @@ def job(
 
         clear_queue(queue)
     settings = client_from_environment(environment)
-    client = deployed(settings, folder, data, "FEDBUCKET_CLIENT", is_function=False, environment=environment)
+    client = deployed(
+        settings, folder, data, "FEDBUCKET_CLIENT", is_function=False, environment=environment, ranks=ranks
+    )
     client = replace(client, pace=replace(client.pace, is_shutting_down=is_shutting_down), erasable_state=None)
     own = replace(
         make_responder(client, time.time, environment, folder),

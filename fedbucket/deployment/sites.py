@@ -1,5 +1,6 @@
 """Opens a client's site for the model of a federation."""
 
+import logging
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -13,6 +14,13 @@ from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import Site, SiteAccess
+
+log = logging.getLogger(__name__)
+
+_RANK_ZERO_ALONE = (
+    "%s: rank 0 computes this study alone, and the other ranks wait. They divide only PyTorch rounds with "
+    'privacy.unit = "example": DP-SGD, or one full-batch step'
+)
 
 
 def has_encoder_libraries() -> bool:
@@ -67,6 +75,8 @@ class SiteUpdates:
         if site is None or site.access.client != client:
             site = open_site(assignment.settings, replace(self._access, client=client), task)
             self._sites = {key: site}
+            if self._access.ranks is not None and not site.uses_ranks:
+                log.warning(_RANK_ZERO_ALONE, assignment.settings.name)
         try:
             return site.update(assignment)
         except TaskError:

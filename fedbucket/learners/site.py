@@ -19,6 +19,7 @@ from fedbucket.exchange.settings import ClientSettings, FederationSettings, Tabl
 from fedbucket.exchange.stores import Store
 from fedbucket.learners.evaluation.site_calibration import Miscalibration
 from fedbucket.learners.personalization import Indices, Personalized
+from fedbucket.learners.ranks import Ranks
 from fedbucket.learners.sums.min_rows import Cell
 from fedbucket.models.table_model import Predictor
 from fedbucket.results.scores import ConstantScores, Scores
@@ -45,6 +46,7 @@ class SiteAccess:
         state: the client's private state, for what is kept between rounds; None keeps it in memory only.
         is_table_judged: whether the caller has its own verdict on the table, so that `check` does not assess it again.
         holdout_key: of a trial or a check. None derives the study's own, as `derive_holdout_key` does.
+        ranks: the other processes of a job under torchrun.
     """
 
     client: ClientSettings
@@ -56,6 +58,7 @@ class SiteAccess:
     state: Store | None = None
     is_table_judged: bool = False
     holdout_key: bytes | None = None
+    ranks: Ranks | None = None
 
 
 class Site(ABC, Generic[Model]):
@@ -73,6 +76,11 @@ class Site(ABC, Generic[Model]):
     def id(self) -> str:
         """The client's id."""
         return self.access.client.id
+
+    @property
+    def uses_ranks(self) -> bool:
+        """Whether `update` divides its work among the ranks of torchrun, if there are any."""
+        return False
 
     @property
     def source(self) -> str:

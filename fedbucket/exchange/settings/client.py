@@ -87,6 +87,15 @@ class Membership(Document):
     """By the name that a study gives, the table that answers it. `fedbucket offer` adds them."""
 
 
+class Torchrun(Document):
+    """`[torchrun]`: how the ranks of `fedbucket client job` connect."""
+
+    trusted_network: bool = False
+    """Whether ranks may be on several machines. Their traffic has no noise and no encryption."""
+    timeout: Count = 3600
+    """Seconds that rank 0 waits for another rank before the round fails."""
+
+
 class NamedTable(Document):
     """A further table or image collection. Its settings mean the same as those of the default table."""
 
@@ -127,6 +136,7 @@ class ClientSettings(Document):
 
     None selects 64, or up to 1024 for a small model of linear layers.
     """
+    torchrun: Torchrun | None = Field(None, exclude_if=absent_unless_used)
     min_rows: Count | None = Field(None, exclude_if=absent_unless_used)
     """Without differential privacy, the fewest persons, or else rows, over which a table model's exact sum is sent."""
     person: Text | None = Field(None, exclude_if=absent_unless_used)

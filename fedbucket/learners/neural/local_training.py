@@ -1,9 +1,10 @@
 """One round of local training, and the first model."""
 
 import logging
-from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sized
+from collections.abc import Callable, Iterable, Mapping, Sized
 from contextlib import nullcontext, suppress
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -36,7 +37,7 @@ from fedbucket.learners.neural.data_checks import misfit
 from fedbucket.learners.neural.derived_buffers import list_spectral_vectors
 from fedbucket.learners.neural.examples import NoExamples, notes, refuse_leaking_split, training_data
 from fedbucket.learners.neural.frozen_weights import base_of, digest_of, frozen, watch_frozen
-from fedbucket.learners.neural.model_building import build_global_model
+from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.model_checks import (
     drop_undefined_metrics,
     is_finite,
@@ -52,7 +53,15 @@ from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.slots import enough_slots, random_slots
 from fedbucket.learners.neural.per_example.supported_layers import start_training
 from fedbucket.learners.neural.preflight import check_order, check_own_training, check_rows, check_task
-from fedbucket.learners.neural.private_training import Examples, private_rows, refuse_unfit_model, train_privately
+from fedbucket.learners.neural.private_training import (
+    Examples,
+    digest_rows,
+    private_rows,
+    refuse_unfit_model,
+    train_privately,
+)
+from fedbucket.learners.neural.rank_messages import describe_setup
+from fedbucket.learners.neural.rank_sums import DividedSums, open_round
 from fedbucket.learners.neural.task import Load, Task, first, load_task, seed_torch
 from fedbucket.learners.neural.tensor_digests import checksum_of
 from fedbucket.learners.neural.training import derive_seed, evaluate, fit, seed_secretly
@@ -64,7 +73,7 @@ from fedbucket.learners.neural.weights import (
     tied,
     views_of,
 )
-from fedbucket.learners.tasks.normalisation import GROUPS
+from fedbucket.learners.ranks import Ranks
 
 log = logging.getLogger(__name__)
 
@@ -120,6 +129,7 @@ class LocalTraining:
         keeps: bytes of examples that stay in memory from round to round; 0 where data may change between two rounds.
         tells: whether it looks, before its first training for a federation, at what the client's people should know of
             their data.
+        ranks: the other processes under torchrun, for a federation of which `sums_clipped_gradients` holds.
     """
 
     def __init__(
@@ -132,6 +142,7 @@ class LocalTraining:
         load: Load = load_task,
         keeps: int = 0,
         tells: bool = False,
+        ranks: Ranks | None = None,
     ) -> None:
         self._tells = tells
         self._told: set[str] = set()
@@ -143,7 +154,8 @@ class LocalTraining:
         self._uniforms = uniforms
         self._load = load
         self._tasks: dict[tuple[str, str], Task] = {}
-        self._verdicts: defaultdict[Hashable, dict[Hashable, bool]] = defaultdict(dict)
+        self._models = GlobalModels()
+        self._ranks = ranks
         self._keeps = keeps
         self._kept: dict[str, Dataset[Any]] = {}
 
@@ -159,6 +171,12 @@ class LocalTraining:
         task, source = self._task(assignment.agreement, assignment.settings), self._source()
         if task.trains_itself:
             return self._learn(task, source, None, assignment)
+        if self._ranks is None:
+            return self._learn_from_examples(task, source, assignment)
+        with open_round(self._ranks, assignment, self._settings.table_name, source):
+            return self._learn_from_examples(task, source, assignment)
+
+    def _learn_from_examples(self, task: Task, source: str, assignment: Assignment) -> Learned:
         everything = self._everything(task, source, assignment.settings)
         declared = assignment.settings.declared(self._settings.id)
         refuse_undeclared_rows(task, len(cast(Sized, everything)), assignment.settings, self._settings.id)
@@ -233,7 +251,7 @@ class LocalTraining:
         settings, mechanism = assignment.settings, assignment.mechanism
         refuse_rows_out_of_sight(task, settings)
         metrics, correct = self._evaluate(task, source, settings, assignment.model)
-        module, own = self._build_model(task, settings, assignment.model)  # only now: one base is in memory at a time
+        module, own = self._models.build(task, settings, assignment.model)  # only now: one base is in memory at a time
         # Whoever mends the task, or has other data, begins anew.
         examples = len(cast(Sized, dataset)) if dataset is not None else 0
         saves = assignment.saves.with_identity(task_sha256=task.version, examples=str(examples))
@@ -281,22 +299,13 @@ class LocalTraining:
         if held_out is None:
             return {}, None
         # Training must not see what this module keeps of its rows. It builds its own, and checks the base's digest.
-        module, own = self._build_model(task, settings, model, checks_base=False)
+        module, own = self._models.build(task, settings, model, checks_base=False)
         if share == "noised" and declared is not None:
             slots = random_slots(len(cast(Sized, held_out)), enough_slots(declared), self._uniforms)
             return {}, count_correct(task, module, held_out, self._settings.device, slots, own)
         metrics = evaluate(task, module, held_out, self._settings.device)
         refuse_unfit_metrics(task, metrics, settings.stop)
         return drop_undefined_metrics(metrics, self._settings.id), None
-
-    def _build_model(
-        self, task: Task, settings: FederationSettings, model: bytes, checks_base: bool = True
-    ) -> tuple[Module, OwnModel | None]:
-        is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
-        # A parent that changed the conversions would otherwise make a verdict depend on the round that first needed it.
-        conversions = [(name, each.tobytes()) for name, each in layout.load(model).items() if name.endswith(GROUPS)]
-        verdicts = self._verdicts[settings.name, task, *conversions] if is_per_example else None
-        return build_global_model(task, model, verdicts, checks_base)
 
     def _warn_of_divergence(self, trained: Iterable[Tensor]) -> None:
         if not self._diverged and not all(map(is_finite, trained)):
@@ -335,6 +344,10 @@ class LocalTraining:
             micro_batch, draws = self._settings.micro_batch, (self._normals, self._uniforms)
             rows = private_rows(task, dataset, self._settings.device, micro_batch)
             examples = Examples(*rows, task.loss, micro_batch, *draws, saves, round_, own)
+            if self._ranks is not None:
+                sha256 = digest_rows(*rows)
+                setup = describe_setup(task, module, micro_batch, sha256)
+                examples = replace(examples, divide=partial(DividedSums, self._ranks, module, setup), sha256=sha256)
             return train_privately(mechanism, module, examples)
 
     def _everything(self, task: Task, source: str, settings: FederationSettings | None = None) -> Dataset[Any]:

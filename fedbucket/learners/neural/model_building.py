@@ -1,5 +1,6 @@
 """A task's model as a federation trains it: with the global weights, or with its own for a trial."""
 
+from collections import defaultdict
 from collections.abc import Hashable
 
 from torch import Tensor
@@ -18,6 +19,7 @@ from fedbucket.learners.neural.per_example.supported_layers import start_trainin
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.learners.tasks.code import derive_seed
+from fedbucket.learners.tasks.normalisation import GROUPS
 
 
 def build_trial_model(task: Task, settings: FederationSettings, device: str) -> tuple[Module, OwnModel]:
@@ -50,6 +52,23 @@ def build_global_model(
     load_into(module, model, checks_base)
     refuse_non_finite_weights(module)
     return module, own
+
+
+class GlobalModels:
+    """Builds each round's module, and remembers from round to round which path each shape of example takes."""
+
+    def __init__(self) -> None:
+        self._verdicts: defaultdict[Hashable, dict[Hashable, bool]] = defaultdict(dict)
+
+    def build(
+        self, task: Task, settings: FederationSettings, model: bytes, checks_base: bool = True
+    ) -> tuple[Module, OwnModel | None]:
+        """Return what `build_global_model` does."""
+        is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
+        # A parent that changed the conversions would otherwise make a verdict depend on the round that first needed it.
+        conversions = [(name, each.tobytes()) for name, each in layout.load(model).items() if name.endswith(GROUPS)]
+        verdicts = self._verdicts[settings.name, task, *conversions] if is_per_example else None
+        return build_global_model(task, model, verdicts, checks_base)
 
 
 def bind_base(task: Task, seed: int, model: bytes | None = None) -> LoadBase:

@@ -25,9 +25,10 @@ from fedbucket.exchange.settings.train import OptimizerName
 from fedbucket.learners.neural.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.optimizer import LocalOptimizer
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
-from fedbucket.learners.neural.per_example.lazy_rows import LazyRows, bind_rows
+from fedbucket.learners.neural.per_example.lazy_rows import Divide, LazyRows, bind_rows
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.slots import Slots, enough_slots, random_slots
+from fedbucket.learners.neural.rank_sums import save_if_rank_is_lost
 from fedbucket.learners.neural.snapshots import resume, snapshot
 
 
@@ -90,6 +91,7 @@ def dp_sgd(
     uniforms: Source,
     saves: Checkpointer = NO_CHECKPOINTS,
     own: OwnModel | None = None,
+    divide: Divide | None = None,
 ) -> dict[str, NDArray[np.float64]]:
     """Train `model` in place by DP-SGD, and return what became of its trainable parameters: after − before, float64.
 
@@ -112,6 +114,7 @@ def dp_sgd(
             `client.privacy.accounting` counts it into δ.
         saves: where training goes on from.
         own: as for `LazyClippedGradients`.
+        divide: spreads each sum over ranks. The sample, the noise and the step stay in this process.
 
     Raises:
         UnsupportedModel: a layer keeps statistics of the batch, or nothing is to be trained.
@@ -120,7 +123,8 @@ def dp_sgd(
     """
     _refuse_undeclared(inputs, settings.declared_examples)
     expected = settings.sampling_probability * settings.declared_examples
-    sum_rows = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets, own)
+    own_sums = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets, own)
+    sum_rows = divide(own_sums) if divide else own_sums
     places = enough_slots(settings.declared_examples, settings.sampling_probability)
     parameters = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
     start = {name: parameter.detach().clone() for name, parameter in parameters.items()}
@@ -132,7 +136,8 @@ def dp_sgd(
         refresh_buffers(model)
         drawn = uniforms(settings.declared_examples)[: len(inputs)]  # as many draws, however many examples there are
         sample = np.flatnonzero(drawn < settings.sampling_probability)
-        clipped = sum_rows(sample, random_slots(len(sample), places, uniforms), NO_CHECKPOINTS).tensors
+        with save_if_rank_is_lost(saves, partial(snapshot, parameters, optimizer, {"steps": step})):
+            clipped = sum_rows(sample, random_slots(len(sample), places, uniforms), NO_CHECKPOINTS).tensors
         for name, parameter in parameters.items():  # one by one, so that no second model in float64 is held
             noised = release(clipped.pop(name).cpu().numpy().reshape(-1), noise_sd, normals)
             noised /= expected
@@ -158,6 +163,7 @@ def one_step(
     micro_batch: int | None = None,
     saves: Checkpointer = NO_CHECKPOINTS,
     own: OwnModel | None = None,
+    divide: Divide | None = None,
 ) -> dict[str, NDArray[np.float64]]:
     """Return u = −η(1/n)Σ clip(∇ℓ_i, C), by name of the trainable parameters, float64: not private before its release.
 
@@ -171,7 +177,9 @@ def one_step(
     """
     rate = positive("learning_rate", learning_rate) / count("declared_examples", declared_examples)
     _refuse_undeclared(inputs, declared_examples)
-    clipped = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own)(None, slots, saves).tensors
+    own_sums = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own)
+    sum_rows = divide(own_sums) if divide else own_sums
+    clipped = sum_rows(None, slots, saves).tensors
     return {name: -rate * total.cpu().numpy() for name, total in clipped.items()}
 
 

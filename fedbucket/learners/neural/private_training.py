@@ -21,12 +21,13 @@ from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
 from fedbucket.client.privacy.noise import Source
 from fedbucket.exchange.errors import UnsupportedModel
+from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.neural.collation import tensors_of_task
 from fedbucket.learners.neural.convex import full_batch_steps, refuse_unknown_convexity
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.object_graph import PLAIN_TYPES, walk_objects
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
-from fedbucket.learners.neural.per_example.lazy_rows import LazyRows
+from fedbucket.learners.neural.per_example.lazy_rows import Divide, LazyRows
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.slots import enough_slots, random_slots
 from fedbucket.learners.neural.per_example.supported_layers import (
@@ -52,6 +53,8 @@ class Examples:
         saves: the checkpoints that training resumes from.
         round: whose learning rate applies.
         own: what each example's path is chosen by.
+        divide: spreads each clipped sum over ranks; None in a single process.
+        sha256: the `digest_rows`, if it is known already.
     """
 
     inputs: Tensor | LazyRows
@@ -63,6 +66,8 @@ class Examples:
     saves: Checkpointer
     round: int = 0
     own: OwnModel | None = None
+    divide: Divide | None = None
+    sha256: str | None = None
 
 
 Method = Callable[[Any, Module, Examples], Difference]
@@ -76,6 +81,14 @@ def train_privately(mechanism: Mechanism, module: Module, examples: Examples) ->
         TrainingPaused, RoundClosed: from `examples.saves`.
     """
     return _find_method(mechanism)(mechanism, module, examples)
+
+
+def sums_clipped_gradients(settings: FederationSettings) -> bool:
+    """Return whether a federation trains by sums of clipped per-example gradients, which ranks can divide."""
+    guarantee = settings.guarantee
+    if guarantee is None or guarantee.unit != "example":
+        return False
+    return guarantee.mechanism == "dp-sgd" or settings.train.local_epochs == 1
 
 
 def private_rows(
@@ -134,6 +147,7 @@ def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples)
         uniforms=examples.uniforms,
         saves=examples.saves,
         own=examples.own,
+        divide=examples.divide,
     )
 
 
@@ -160,8 +174,9 @@ def _train_full_batch(mechanism: OrnsteinUhlenbeckMechanism, module: Module, exa
         slots=random_slots(len(inputs), enough_slots(declared), examples.uniforms),
         micro_batch=examples.micro_batch,
         # If a sum resumed on other rows than it started with, a row that moved could count twice.
-        saves=examples.saves.with_identity(data_sha256=digest_rows(inputs, targets)),
+        saves=examples.saves.with_identity(data_sha256=examples.sha256 or digest_rows(inputs, targets)),
         own=examples.own,
+        divide=examples.divide,
     )
 
 

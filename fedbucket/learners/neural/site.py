@@ -28,6 +28,7 @@ from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.model_building import bind_base
 from fedbucket.learners.neural.personalization import find_persons, personalize_module
 from fedbucket.learners.neural.preflight import check_lost_state
+from fedbucket.learners.neural.private_training import sums_clipped_gradients
 from fedbucket.learners.neural.round_time import RoundTimer
 from fedbucket.learners.neural.row_independence import (
     POSITIONAL_SPLIT,
@@ -68,7 +69,12 @@ class NeuralSite(Site[Module]):
             load=lambda *_: kind.load_task(),
             keeps=access.kept_bytes,
             tells=access.is_deployed,
+            ranks=access.ranks if self.uses_ranks else None,
         )
+
+    @property
+    def uses_ranks(self) -> bool:
+        return sums_clipped_gradients(self.settings)
 
     @property
     def _task(self) -> Task:

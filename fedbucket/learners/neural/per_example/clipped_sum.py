@@ -52,7 +52,7 @@ _NOT_FINITE = (
     "%d of %d examples count as 0: their gradients are not finite. Look for NaN in the data, an index beyond its "
     "embedding, or BCELoss on numbers outside 0 to 1"
 )
-_SLOTS = ".slots"  # in a checkpoint; no parameter's name begins with a dot
+SLOTS = ".slots"  # in a checkpoint; no parameter's name begins with a dot
 
 
 class ClippedSum(NamedTuple):
@@ -150,15 +150,26 @@ class ClippedGradients:
         return ClippedSum(sums, non_finite)
 
     def add_to(
-        self, sums: dict[str, Tensor], inputs: Any, targets: Any, slots: Slots, saves: Checkpointer = NO_CHECKPOINTS
+        self,
+        sums: dict[str, Tensor],
+        inputs: Any,
+        targets: Any,
+        slots: Slots,
+        saves: Checkpointer = NO_CHECKPOINTS,
+        all_slots: int | None = None,
     ) -> int:
-        """Add what a call returns to `sums`, and return how many examples count as 0. Examples may be nested."""
+        """Add what a call returns to `sums`, and return how many examples count as 0. Examples may be nested.
+
+        Args:
+            all_slots: if `slots` are a span of a longer sum, the length of that, which sets the margin for rounding.
+        """
         parameters = {name: _laid_out(p.detach()) for name, p in self._model.named_parameters() if p.requires_grad}
         tensors = list_tensors(inputs)
         device, elements = tensors[0].device, sum(each.shape[1:].numel() for each in tensors)
-        target = self._clip_norm * (1 - rounding(len(slots), sum(total.numel() for total in sums.values())))
+        dimension = sum(total.numel() for total in sums.values())
+        target = self._clip_norm * (1 - rounding(all_slots or len(slots), dimension))
         hold_threads()
-        kept = {**sums, _SLOTS: torch.from_numpy(slots.copy())}
+        kept = {**sums, SLOTS: torch.from_numpy(slots.copy())}
         if self._layers is None:
             self._layers = self._tried(parameters, inputs, targets)
         begun = resume(saves, kept, None)  # after the trial, which may draw random numbers
@@ -169,7 +180,7 @@ class ClippedGradients:
         while done < len(slots):
             size = self._micro_batch or usual_micro_batch(self._model, self._layers, elements)
             batch = next(micro_batches(len(slots), size, done))
-            rows = kept[_SLOTS][batch].numpy()
+            rows = kept[SLOTS][batch].numpy()
             present = torch.from_numpy(rows != HOLE)
             with room_for(len(rows), parameters, self._layers):
                 gradients = self._gradients(parameters, seated(inputs, rows), seated(targets, rows))
@@ -185,6 +196,13 @@ class ClippedGradients:
             place = {"slots": done, "non_finite": non_finite, "general": not self._layers}
             saves.step_done(partial(snapshot, kept, None, place))
         return non_finite
+
+    def find_micro_batch(self, inputs: Tensor, targets: Tensor) -> int:
+        """Return the size of a micro-batch for examples of these shapes. Their values are not read."""
+        if self._layers is None:
+            parameters = {name: _laid_out(p.detach()) for name, p in self._model.named_parameters() if p.requires_grad}
+            self._layers = self._tried(parameters, inputs, targets)
+        return self._micro_batch or usual_micro_batch(self._model, self._layers, inputs.shape[1:].numel())
 
     def measure_norms(self, inputs: Any, targets: Any) -> Tensor:
         """Return each example's gradient norm before clipping: shape (n,), float64. It is exact, and not private."""

@@ -24,7 +24,13 @@ from torch import nn
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.exchange.checks import positive
 from fedbucket.exchange.errors import UnsupportedModel
-from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients, ClippedSum, rounding, warn_of_zeros
+from fedbucket.learners.neural.per_example.clipped_sum import (
+    SLOTS,
+    ClippedGradients,
+    ClippedSum,
+    rounding,
+    warn_of_zeros,
+)
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, allocate_sums, draw_key
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained
@@ -33,10 +39,10 @@ from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.learners.neural.structures import describe_layout, join_rows, list_leaves, list_tensors
 
-_SLOTS = ".slots"  # in a checkpoint; no parameter's name begins with a dot
 _SHARED_SLOTS = 512  # whose rows may share passes; a checkpoint can be saved only after all of them
 _SHARED_BYTES = 2**24  # of rows that wait for their pass
 _GENERAL_BLOCK = 16  # rows on the general path after which a checkpoint can be saved
+_SPAN_BATCHES = 4  # micro-batches that each rank computes before a checkpoint can be saved
 
 _Waiting = defaultdict[tuple[Hashable, int], list[dict[int, Any]]]  # by shape and size, each pass's rows by place
 
@@ -156,16 +162,30 @@ class LazyClippedGradients:
     def __call__(self, rows: LazyRows, slots: Slots, saves: Checkpointer = NO_CHECKPOINTS) -> ClippedSum:
         """Return the sum over the rows that have a slot."""
         total, sums = allocate_sums(self._model)
-        clip_norm = self._clip_norm * (1 - rounding(len(slots), len(total)))
-        kept = {**sums, _SLOTS: torch.from_numpy(slots.copy())}
+        non_finite = self.add_to(total, sums, rows, slots, len(slots), saves)
+        warn_of_zeros(non_finite, len(rows), self.error)
+        return ClippedSum(sums, non_finite)
+
+    def add_to(
+        self,
+        total: torch.Tensor,
+        sums: dict[str, torch.Tensor],
+        rows: LazyRows,
+        slots: Slots,
+        all_slots: int,
+        saves: Checkpointer = NO_CHECKPOINTS,
+    ) -> int:
+        """Do what `ClippedGradients.add_to` does. `total` and `sums` are from `allocate_sums`."""
+        clip_norm = self._clip_norm * (1 - rounding(all_slots, len(total)))
+        kept = {**sums, SLOTS: torch.from_numpy(slots.copy())}
         place: dict[str, Any] = {"slots": 0, "non_finite": 0, "key": draw_key().hex()}
         place |= resume(saves, kept, None)
         general = GeneralPath(self._model, self._loss, self._own.load_base)
         is_vectorised = choose_paths(general, self._own, rows)
         self.singles, self.error = 0, None
-        for done, passes, singles in rows.plan_work(kept[_SLOTS].numpy(), is_vectorised, place["slots"]):
+        for done, passes, singles in rows.plan_work(kept[SLOTS].numpy(), is_vectorised, place["slots"]):
             for layout, inputs, targets, seats in passes:
-                if (key := (layout, len(slots))) not in self._by_shape:
+                if (key := (layout, all_slots)) not in self._by_shape:
                     self._by_shape[key] = ClippedGradients(
                         self._model, self._loss, clip_norm, rows.block, in_float64=rows.shares_passes
                     )
@@ -176,8 +196,7 @@ class LazyClippedGradients:
                 place["non_finite"] += general.add_clipped(total, singles, clip_norm, bytes.fromhex(place["key"]))
                 self.singles, self.error = self.singles + len(singles), general.error
             saves.step_done(partial(snapshot, kept, None, place | {"slots": done}))
-        warn_of_zeros(place["non_finite"], len(rows), self.error)
-        return ClippedSum(sums, place["non_finite"])
+        return int(place["non_finite"])
 
 
 def choose_paths(general: GeneralPath, own: OwnModel, rows: LazyRows) -> Callable[[Row], bool]:
@@ -191,6 +210,7 @@ def choose_paths(general: GeneralPath, own: OwnModel, rows: LazyRows) -> Callabl
 class RowSums:
     """Clipped sums over samples of a data set. `stacked` is set if all rows are vectorised from two tensors."""
 
+    model: nn.Module
     rows: LazyRows
     lazy: LazyClippedGradients
     stacked: tuple[ClippedGradients, Any, Any] | None = None
@@ -202,6 +222,29 @@ class RowSums:
         gradients, inputs, targets = self.stacked
         chosen = slice(None) if sample is None else sample
         return gradients(inputs[chosen], targets[chosen], slots, saves)
+
+    def measure_spans(self) -> tuple[int, int]:
+        """Return the slots of a micro-batch, and the most that a rank computes at a time. Neither depends on a row."""
+        wanted = self.rows.block
+        if self.stacked is not None:
+            gradients, inputs, targets = self.stacked
+            wanted = gradients.find_micro_batch(inputs, targets)
+        micro_batch = next(micro_batches(wanted, wanted)).stop
+        if self.rows.shares_passes:
+            return micro_batch, _SHARED_SLOTS
+        return micro_batch, _SPAN_BATCHES * max(micro_batch, _GENERAL_BLOCK)
+
+    def sum_span(self, slots: Slots, all_slots: int) -> tuple[torch.Tensor, int]:
+        """Return the flat sum over a span of a sum of `all_slots` slots, and how many examples count as 0."""
+        total, sums = allocate_sums(self.model)
+        if self.stacked is None:
+            return total, self.lazy.add_to(total, sums, self.rows, slots, all_slots)
+        gradients, inputs, targets = self.stacked
+        return total, gradients.add_to(sums, inputs, targets, slots, all_slots=all_slots)
+
+
+Divide = Callable[[RowSums], Callable[[Slots | None, Slots, Checkpointer], ClippedSum]]
+"""Spreads the sums of one process over the ranks of torchrun."""
 
 
 def bind_rows(
@@ -221,12 +264,12 @@ def bind_rows(
     own = own or copy_trained(model)
     lazy = LazyClippedGradients(model, loss, clip_norm, own)
     if isinstance(inputs, LazyRows):
-        return RowSums(inputs, lazy)
+        return RowSums(model, inputs, lazy)
     chooser = PathChooser(GeneralPath(model, loss, own.load_base), own)
     rows, like = split_stacked(inputs, targets), seated((inputs, targets), np.array([HOLE]))
     if chooser.is_vectorised(like):
-        return RowSums(rows, lazy, (ClippedGradients(model, loss, clip_norm, micro_batch), inputs, targets))
+        return RowSums(model, rows, lazy, (ClippedGradients(model, loss, clip_norm, micro_batch), inputs, targets))
     error = chooser.find_constant_error(like)
     if error is not None:
         raise error
-    return RowSums(rows, lazy)
+    return RowSums(model, rows, lazy)

@@ -1,0 +1,26 @@
+"""The interface between the processes, or ranks, that torchrun starts for one client. Only rank 0 is the client."""
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+from numpy.typing import NDArray
+
+Frames = Sequence[NDArray[Any]]
+"""One message: arrays, each of which arrives as its bytes (uint8)."""
+
+
+class Ranks(Protocol):
+    """Rank 0's connections to the other ranks, each of which replies once to every request.
+
+    Once a rank is lost, every call raises RankLost.
+    """
+
+    @property
+    def size(self) -> int:
+        """The number of ranks, including rank 0."""
+
+    def request(self, rank: int, frames: Frames) -> None:
+        """Send a request. An unread reply to the previous one is discarded."""
+
+    def read_reply(self, rank: int) -> Frames:
+        """Wait for the reply to the last request."""
