@@ -21,6 +21,7 @@
     ├── UnusableInput           an estimator cannot use its data or its parameters; also a ValueError
     ├── TrainingPaused          training saved a checkpoint before its time ran out; the next invocation resumes it
     ├── RoundClosed             a round closed while a client trained for it; nothing is charged or stored
+    ├── RankLost                a process under torchrun has ended or does not reply; the round can resume
     ├── RunStopped              a local run needs a person to act; running it again resumes it
     ├── CohortUnreadable        an object that a frozen cohort needs is missing or changed
     ├── SumTooLong              the norm of a masked sum exceeds what honest clients can produce
@@ -176,6 +177,10 @@ class RoundClosed(FedbucketError):
         with contextlib.suppress(fedbucket.RoundClosed):  # continue with the next round
             round.submit(model.state_dict())
     """
+
+
+class RankLost(FedbucketError):
+    """A process under torchrun has ended or does not reply. Nothing is charged, and the round can resume."""
 
 
 class RunStopped(FedbucketError):

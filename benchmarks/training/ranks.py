@@ -1,0 +1,111 @@
+"""A private round under torchrun, with one rank and with two: `python -m benchmarks.training.ranks`.
+
+It needs two idle cores. Each rank has one thread. The time is that of the job's second round, from its own log: it
+includes loading, digests, noise, the ledger and the upload, but not imports or the calibration of the noise.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import click
+
+from fedbucket.aggregator import rounds
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.private_state import open_state
+from fedbucket.exchange.settings import FederationSettings, validate
+from fedbucket.exchange.stores import open_store
+from fedbucket.operations.start import first_model
+
+TASK = """
+import torch
+from torch import nn
+
+def model():
+    return nn.Sequential(
+        nn.Conv2d(1, 32, 3), nn.ReLU(), nn.Conv2d(32, 64, 3), nn.ReLU(), nn.MaxPool2d(2),
+        nn.Conv2d(64, 64, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(1600, 10),
+    )
+
+def data(source, split):
+    rows, random = int(source), torch.Generator().manual_seed(0)
+    images, labels = torch.randn(rows, 1, 28, 28, generator=random), torch.randint(10, (rows,), generator=random)
+    return torch.utils.data.TensorDataset(images, labels) if split == "train" else None
+"""
+CLIENT = """id = "site"
+data = "{rows}"
+state = "{folder}/state"
+budget = {{ unit = "example", adjacency = "add-or-remove", epsilon = 10.0, delta = 1e-5 }}
+[[agreement]]
+federation = "images"
+task = "task.py"
+parent = "{folder}/parent"
+settings_sha256 = "{settings.sha256}"
+mechanisms = ["{settings.privacy.mechanism}"]
+max_epsilon = 2.0
+"""
+METHODS: dict[str, dict[str, object]] = {
+    "full batch": {"mechanism": "ornstein-uhlenbeck"},
+    "DP-SGD": {"mechanism": "dp-sgd", "sampling_probability": 0.25},
+}
+
+
+def start_federation(folder: Path, method: str, rows: int) -> str:
+    """Start a federation of one client in `folder`, and return the text of its client.toml."""
+    content = {
+        "name": "images",
+        "rounds": 2,
+        "round": {"quorum": 1, "deadline": "1h"},
+        "train": {"learning_rate": 0.1},
+        "privacy": {"unit": "example", "epsilon": 2.0, "delta": 1e-5, "clip_norm": 1.0} | METHODS[method],
+        "client": [{"id": "site", "examples": rows}],
+    }
+    settings = validate(FederationSettings, content, "benchmark")
+    (folder / "task.py").write_text(TASK)
+    rounds.start(open_store((folder / "parent").as_uri()), settings, first_model(folder / "task.py", settings))
+    Ledger(open_state((folder / "state").as_uri(), ()), "data").open("example", "add-or-remove", os.urandom(32))
+    return CLIENT.format(rows=rows, folder=folder.as_uri(), settings=settings)
+
+
+def time_job(folder: Path, client: str, ranks: int) -> tuple[float, float]:
+    """Return the wall seconds of the second round and of the whole job. The parent acts between the job's sweeps."""
+    environment = os.environ | {
+        "FEDBUCKET_CLIENT": client,
+        "FEDBUCKET_POLL_SECONDS": "600",
+        "OMP_NUM_THREADS": "1",
+        "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
+    }
+    command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}", "--local-addr=127.0.0.1"]
+    command += ["--rdzv-backend=c10d", "--rdzv-conf=store_type=file", "-m", "fedbucket", "client", "job"]
+    parent = rounds.Parent(open_store((folder / "parent").as_uri()), open_store, time_limit=0)
+    sweeps, start = [], time.monotonic()
+    with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as job:
+        for entry in map(json.loads, job.stdout or ()):
+            if entry.get("outcome") == "done":
+                sweeps.append(entry["seconds"])
+                rounds.sweep(parent, f"timer:{len(sweeps)}")
+    if job.returncode:
+        raise click.ClickException(f"the job with {ranks} ranks failed; see the messages above")
+    return max(sweeps[1:]), time.monotonic() - start
+
+
+@click.command()
+@click.option("--rows", type=click.IntRange(64), default=2048, show_default=True)
+def main(rows: int) -> None:
+    """Print the wall seconds with one and two ranks, and their ratio."""
+    click.echo(f"{'wall seconds':<24}{'1 rank':>9}{'2 ranks':>9}{'ratio':>8}")
+    for method in METHODS:
+        seconds = []
+        for ranks in (1, 2):
+            with TemporaryDirectory() as scratch:
+                seconds.append(time_job(Path(scratch), start_federation(Path(scratch), method, rows), ranks))
+        for part, one, two in zip(("round", "whole job"), *seconds, strict=True):
+            click.echo(f"{f'{method}, {part}':<24}{one:9.1f}{two:9.1f}{two / one:8.2f}")
+
+
+if __name__ == "__main__":
+    main()

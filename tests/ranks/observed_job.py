@@ -1,0 +1,64 @@
+"""`fedbucket client job` for torchrun. It records each divided sum's error, and what each rank writes or listens on."""
+
+import json
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+
+from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.commands import main
+from fedbucket.deployment.sites import SiteUpdates
+from fedbucket.learners.neural.per_example.lazy_rows import RowSums
+from fedbucket.learners.neural.rank_sums import DividedSums
+
+RANK = int(os.environ["RANK"])
+update, sum_over_ranks, sum_span = SiteUpdates.__call__, DividedSums.__call__, RowSums.sum_span
+studies = []
+
+
+def record(kind, **fields):
+    with Path("observed.jsonl").open("a") as file:
+        file.write(json.dumps({"kind": kind, "rank": RANK, **fields}) + "\n")
+
+
+def list_listeners(process):
+    """Return the addresses on which a process listens, in the hexadecimal form of /proc."""
+    sockets = set()
+    for descriptor in Path(f"/proc/{process}/fd").glob("*"):
+        with suppress(OSError):
+            sockets.add(str(descriptor.readlink()))
+    rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+    return [row[1].partition(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in sockets]
+
+
+def observe_update(self, assignment):
+    studies.append(assignment.settings.name)
+    record("listeners", own=list_listeners(os.getpid()), torchrun=list_listeners(os.getppid()))
+    return update(self, assignment)
+
+
+def observe_sum(self, sample, slots, saves):
+    divided, alone = sum_over_ranks(self, sample, slots, saves), self._own(sample, slots, NO_CHECKPOINTS)
+    first, second = (torch.cat([part.flatten() for part in each.tensors.values()]) for each in (divided, alone))
+    error = float((first - second).norm() / second.norm())
+    record("sum", study=studies[-1], error=error, zeros=[divided.non_finite, alone.non_finite])
+    return divided
+
+
+def observe_span(self, slots, all_slots):
+    record("span", study=studies[-1] if studies else None, share=len(slots) / all_slots, draw=torch.rand(4).tolist())
+    return sum_span(self, slots, all_slots)
+
+
+def observe_files(event, arguments):
+    if event == "open" and {"state", "parent", "keys"} & set(Path(str(arguments[0])).parts):
+        record("bucket")
+
+
+if __name__ == "__main__":
+    SiteUpdates.__call__, DividedSums.__call__, RowSums.sum_span = observe_update, observe_sum, observe_span
+    sys.addaudithook(observe_files)
+    main(["client", "job"])
