@@ -368,6 +368,7 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.tables.parquet",
         "fedbucket.tables.arrow",
         "fedbucket.tables.data_frames",
+        "fedbucket.tables.site_files",
         "fedbucket.tables.site_split",
     ),
     "sklearn": ("fedbucket.interactive.estimators",),

@@ -1,6 +1,7 @@
 """`fedbucket client evaluate`."""
 
 import json
+import sys
 import tempfile
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from fedbucket.results.comparison import BEST_ALONE, Result, metric_order
 from fedbucket.results.scores import ClientEvaluation, gains
 from fedbucket.runs.client_buckets import find_federation, list_own_studies, open_federation
 from fedbucket.runs.watch import status_of
+from fedbucket.tables.progress import show_reading
 from fedbucket.wording import label, metric
 
 
@@ -36,7 +38,7 @@ def command(client: Path, federation: str | None, as_json: bool) -> None:
     local-only models, trained now, and with a constant prediction. A regression or survival model is scored on the
     rows that it was fitted on. Nothing is sent. The results have no noise, so keep them private.
     """
-    with plain_errors():
+    with plain_errors(), show_reading(sys.stderr):
         settings = read_client(client)
         names = (
             [find_federation(settings, federation, str(client))] if federation else _list_evaluable(settings, client)

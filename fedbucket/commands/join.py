@@ -2,6 +2,7 @@
 
 import os
 import shlex
+import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -28,6 +29,7 @@ from fedbucket.exchange.stores import Store
 from fedbucket.exchange.visible import visible
 from fedbucket.files import replacing
 from fedbucket.tables.file_section import place_headings
+from fedbucket.tables.progress import show_reading
 
 _PATH = click.Path(dir_okay=False, path_type=Path)
 _FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
@@ -117,7 +119,7 @@ def command(
     With --cloud, writes a Terraform root for functions and buckets. Later runs update it: for the parent's reply, which
     is given as INVITE, a new --task, --encoders, or a new version of fedbucket.
     """
-    with plain_errors("secure"):
+    with plain_errors("secure"), show_reading(sys.stderr):
         invitation = read_invitation(invite)
         stores = {"state": state, "approvals": approvals, "masking_keys": masking_keys}
         root = Root(client.parent / FOLDER)

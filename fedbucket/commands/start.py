@@ -1,6 +1,7 @@
 """`fedbucket start`."""
 
 import math
+import sys
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -36,6 +37,7 @@ from fedbucket.exchange.stores import open_store
 from fedbucket.exchange.task_files import read_task_files
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.proposals.request import Scope
+from fedbucket.tables.progress import show_reading
 
 _NO_MODEL = (
     "pass --task for its initial weights, --init for given weights, or both to check the weights against the task. "
@@ -136,7 +138,7 @@ def command(
     request = StudyRequest(
         name, purpose, {}, without, including, masked, table=label, event_rate=event_rate, task=task, init=init
     )
-    with plain_errors(), choice.naming_flags():
+    with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
         draft = read_toml(federation) if federation else {}
         if purpose is None and consortium is None and earlier is None and "study" not in draft:
             is_chosen = not choice.is_default or masked is not None or label is not None

@@ -22,9 +22,9 @@ from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.tables.file_section import update_declaration
 from fedbucket.tables.layout import detect_header, survey_rows
 from fedbucket.tables.normalising import name_key
-from fedbucket.tables.parsing import parse_identifiers
+from fedbucket.tables.persons import count_persons
 from fedbucket.tables.reading import describe_missing
-from fedbucket.tables.sources import Source, declaration_of, locate_columns, read_names, read_raw
+from fedbucket.tables.sources import Source, declaration_of, locate_columns, read_names
 from fedbucket.wording import sentence
 
 
@@ -183,10 +183,7 @@ def _count_persons(source: Source, person: str) -> int:
     names = read_names(source)
     if not locate_columns(names, [person], source.declared)[person]:
         raise SettingsError("--person", [f"{Path(source).name}: {describe_missing([person], names)}"])
-    persons: set[str] = set()
-    for block in read_raw(source, [person]):
-        persons.update(parse_identifiers(block.columns[person]).keys)
-    return len(persons - {""})
+    return count_persons([source], person).count
 
 
 def _check_ledger(member: Member, draft: Draft, is_disjoint: bool) -> None:

@@ -16,6 +16,7 @@ from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.files import private_scratch
 from fedbucket.tables.sites import Sites
 from fedbucket.tables.sources import Source
+from fedbucket.tables.spill import ScratchTable
 from fedbucket.wording import make_id
 
 DATA_FOLDER = "data"
@@ -24,9 +25,9 @@ _DEALING_SEED = 0  # the same table always gives the same sites
 
 @dataclass(frozen=True)
 class HeldTable:
-    """A table in memory, as the content of a file."""
+    """A table that has no lasting file yet."""
 
-    content: bytes = field(repr=False)
+    content: bytes | ScratchTable = field(repr=False)
     suffix: str = ".parquet"
     declared: FileFormat | None = None
 
@@ -59,7 +60,7 @@ class TrialSites:
     rows_without_site: int = 0
 
     @property
-    def held_rows(self) -> dict[str, bytes]:
+    def held_rows(self) -> dict[str, bytes | ScratchTable]:
         """The tables that have no file yet, by their names in a study's `DATA_FOLDER`."""
         return {
             client + each.suffix: each.content for client, each in self.tables.items() if isinstance(each, HeldTable)
@@ -72,8 +73,11 @@ class TrialSites:
             (folder / DATA_FOLDER).mkdir(0o700)
             (folder / DATA_FOLDER / ".gitignore").write_text("*\n", encoding="utf-8")
         for path, content in files.items():
-            path.touch(0o600)
-            path.write_bytes(content)
+            if isinstance(content, ScratchTable):
+                content.copy_to(path)
+            else:
+                path.touch(0o600)
+                path.write_bytes(content)
         return list(files)
 
     def locate(self, client: str, folder: Path) -> str:
@@ -111,8 +115,11 @@ def open_tables(tables: Mapping[str, TableSource]) -> Iterator[Sites]:
 def _make_local(table: TableSource, scratch: Path, name: str) -> str | Path:
     if isinstance(table, HeldTable):
         path = scratch / f"{name}{table.suffix}"
-        path.touch(0o600)
-        path.write_bytes(table.content)
+        if isinstance(table.content, ScratchTable):
+            path.symlink_to(table.content.path)
+        else:
+            path.touch(0o600)
+            path.write_bytes(table.content)
         return Source.of(path, table.declared)
     return data_source(Path(), table, scratch) if isinstance(table, str) else table
 

@@ -17,11 +17,24 @@ from fedbucket.tables.raw import BLOCK_ROWS, Indices, RawColumn, RawTable, typed
 
 _BLOCK_BYTES = 2**25  # bytes of Parquet that are decoded at a time
 _CACHED_BYTES = 2**17  # bytes of CSV that are parsed at a time, so that they stay in the CPU cache
+_BUFFER_BYTES = 2**16  # per column of Parquet; without a buffer, a whole row group is read at once
 _TICKS_PER_DAY = {"s": 86_400, "ms": 86_400e3, "us": 86_400e6, "ns": 86_400e9}
 _MOST_DECLARED_LEVELS = 10_000
 
 
-class ArrowText(RawColumn):
+class ArrowColumn(RawColumn):
+    """Cells in an Arrow array."""
+
+    @property
+    def array(self) -> Any:
+        """The array."""
+        return self._cells
+
+    def has_empty(self) -> bool:
+        return bool(self._cells.null_count)
+
+
+class ArrowText(ArrowColumn):
     """Cells in an Arrow string array, in which null is an empty cell."""
 
     def texts(self) -> Sequence[str]:
@@ -69,7 +82,7 @@ class ArrowDurations(ArrowText):
         return _to_floats(self._typed.cast(pa.int64())) / _TICKS_PER_DAY[self._typed.type.unit]
 
 
-class ArrowNumbers(RawColumn):
+class ArrowNumbers(ArrowColumn):
     """Cells in a numeric Arrow array. No decimal mark applies to them."""
 
     def texts(self) -> Sequence[str]:
@@ -80,6 +93,8 @@ class ArrowNumbers(RawColumn):
 
     def distinct(self) -> tuple[list[str], Indices]:
         texts, indices = ArrowText(self._cells.cast(pa.string())).distinct()
+        if pa.types.is_integer(self._cells.type):
+            return texts, indices
         return [_normalise_number(text) for text in texts], indices
 
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
@@ -140,7 +155,9 @@ def open_parquet(path: Path) -> RawTable:
     def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
         wanted, rows_read = [names[place] for place in places], 0
         try:
-            with parquet.ParquetFile(path, coerce_int96_timestamp_unit="ms") as file:
+            with parquet.ParquetFile(
+                path, coerce_int96_timestamp_unit="ms", buffer_size=_BUFFER_BYTES, pre_buffer=False
+            ) as file:
                 size = _choose_block_rows(file.metadata, set(wanted))
                 for batch in file.iter_batches(size, columns=list(dict.fromkeys(wanted)), use_threads=False):
                     yield [_wrap_with_levels(batch.column(name), name in categoricals) for name in wanted]

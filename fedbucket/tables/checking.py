@@ -7,19 +7,20 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 from pydantic import Field
 
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.settings import Category, Date, Numeric, Table
 from fedbucket.tables.cells import is_absent, names_somebody, word
-from fedbucket.tables.encoding import Splitter, ends, has_target, is_included, parse_level_indices, parse_values
-from fedbucket.tables.holdout import count_identical, text_code
+from fedbucket.tables.encoding import ends, has_target, is_included, parse_level_indices, parse_values
 from fedbucket.tables.parsing import ParsedCells, read_blocks
-from fedbucket.tables.persons import names_person
+from fedbucket.tables.persons import hash_identifiers, names_person
 from fedbucket.tables.raw import RawColumn, Skipped
 from fedbucket.tables.reading import Block, read_column_names
+from fedbucket.tables.row_groups import RowGroups
 from fedbucket.tables.sources import RawBlock, declaration_of, locate_columns, read_names
+from fedbucket.tables.streaming import needs_streaming
+from fedbucket.tables.tally import Tally
 
 # A stray is a text that is not an agreed level, a number or a date.
 _REPORTED_STRAYS = 10  # distinct strays that are reported per column
@@ -111,57 +112,64 @@ def check(
     if missing:
         return Checked(missing_columns=missing, unknown_columns=unknown)
     identifier_columns = [*filter(None, [table.person]), *(name for name in unused if _may_identify(table, name))]
-    totals: Counter[str] = Counter()
-    cell_counts: Counter[tuple[str, str]] = Counter()
-    row_hashes: Counter[int] = Counter()
-    rows_per_person = {name: Counter[str]() for name in identifier_columns}
-    strays = {name: Counter[str]() for name in table.columns}
-    categories = {name: column for name, column in table.columns.items() if isinstance(column, Category)}
-    level_rows = {name: np.zeros(len(column.levels) + 1, np.int64) for name, column in categories.items()}
-    splitter, skipped = Splitter(table, path, holdout_key), list[Skipped]()
-    raw_durations: set[str] = set()
-    for block in read_blocks(path, table, [*table.columns, *table.embedded, *identifier_columns], skipped, observe):
-        splitter.add(block)
-        raw_durations.update(_find_raw_durations(path, table, block))
-        totals.update(_count_rows(table, block))
-        for name, column in table.columns.items():
-            counts = _count_invalid_cells(column, block[name], strays[name], _find_possible_range(table, name))
-            cell_counts.update({(name, kind): count for kind, count in counts.items()})
-        for name, category in categories.items():
-            level_rows[name] += np.bincount(parse_level_indices(category, block[name]), minlength=len(level_rows[name]))
-        if table.version == 1:
-            row_hashes.update(map(hash, zip(*(block[name] for name in table.columns), strict=True)))
-        for name in identifier_columns:
-            rows_per_person[name].update(_list_identifiers(block[name]))
-    is_held_out, parsed = splitter.held_out(), splitter.parsed()
-    contents = Counter(filter(None, splitter.contents()))
-    for name in table.embedded:  # rows with an empty input are left out, so they cannot be duplicates
-        has_input = np.array([bool(cell) for cell in parsed[name]], np.bool_)
-        parsed[name] = np.array([text_code(cell) for cell in parsed[name]])
-        parsed = {column: values[has_input] for column, values in parsed.items()}
-    totals.update(trained=int((~is_held_out).sum()), held_out=int(is_held_out.sum()))
-    largest_group = max(row_hashes.values(), default=0)
-    if table.version > 1:
-        largest_group = count_identical(list(parsed.values()))
-    identified = [rows.total() for name, rows in rows_per_person.items() if name == table.person or names_person(name)]
+    is_streamed, skipped = needs_streaming(path, table), list[Skipped]()
+    cells, groups = _CellCounts(path, table), RowGroups(path, table, holdout_key, is_streamed)
+    identifiers = {name: Tally(path) for name in identifier_columns}
+    wanted = [*table.columns, *table.embedded, *identifier_columns]
+    for block in read_blocks(path, table, wanted, skipped, observe, is_streamed=is_streamed and table.uses_sums):
+        cells.add(block)
+        groups.add(block)
+        for name, tally in identifiers.items():
+            tally.add(hash_identifiers(block[name]))
+    people = {name: tally.summarise() for name, tally in identifiers.items()}
+    identified = [each.total for name, each in people.items() if name == table.person or names_person(name)]
+    counts = cells.summarise() | groups.summarise()
     return Checked(
         missing_columns=missing,
         unknown_columns=unknown,
-        **{name: totals[name] for name in ("rows", "trained", "held_out", "without_target", "excluded")},
-        columns={name: _summarise_column(name, cell_counts) for name in table.columns},
-        classes={level: totals[f"class {level}"] for level in table.classes},
-        trained_persons=len(np.unique(splitter.persons()[~is_held_out])) if table.person else None,
-        alike=largest_group,
-        people={name: max(counts.values(), default=0) for name, counts in rows_per_person.items()},
-        strays={name: dict(counts.most_common(_REPORTED_STRAYS)) for name, counts in strays.items() if counts},
-        quartiles=_find_quartiles(table, parsed),
+        **counts,
+        people={name: each.largest for name, each in people.items()},
         skipped_lines=tuple(each.line for each in skipped),
-        levels={name: tuple(counts[:-1].tolist()) for name, counts in level_rows.items()},
-        contents=dict(contents),
-        persons=len(rows_per_person[table.person]) if table.person else None,
-        unidentified=totals["rows"] - max(identified) if identified else None,
-        raw_durations=tuple(sorted(raw_durations)),
+        persons=people[table.person].distinct if table.person else None,
+        unidentified=counts["rows"] - max(identified) if identified else None,
     )
+
+
+class _CellCounts:
+    """The counts to which each row adds by itself."""
+
+    def __init__(self, path: str | Path, table: Table) -> None:
+        self._path, self._table = path, table
+        self._totals: Counter[str] = Counter()
+        self._invalid = {name: Counter[str]() for name in table.columns}
+        self._strays = {name: Counter[str]() for name in table.columns}
+        self._levels = {
+            name: np.zeros(len(column.levels) + 1, np.int64)
+            for name, column in table.columns.items()
+            if isinstance(column, Category)
+        }
+        self._raw_durations: set[str] = set()
+
+    def add(self, block: Block) -> None:
+        self._raw_durations.update(_find_raw_durations(self._path, self._table, block))
+        self._totals.update(_count_rows(self._table, block))
+        for name, column in self._table.columns.items():
+            possible = _find_possible_range(self._table, name)
+            self._invalid[name].update(_count_invalid_cells(column, block[name], self._strays[name], possible))
+            if isinstance(column, Category):
+                indices = parse_level_indices(column, block[name])
+                self._levels[name] += np.bincount(indices, minlength=len(column.levels) + 1)
+
+    def summarise(self) -> dict[str, Any]:
+        """Return the counts as fields of `Checked`."""
+        return {
+            **{name: self._totals[name] for name in ("rows", "without_target", "excluded")},
+            "columns": {name: CheckedColumn(**counts) for name, counts in self._invalid.items()},
+            "classes": {level: self._totals[f"class {level}"] for level in self._table.classes},
+            "strays": {name: dict(each.most_common(_REPORTED_STRAYS)) for name, each in self._strays.items() if each},
+            "levels": {name: tuple(counts[:-1].tolist()) for name, counts in self._levels.items()},
+            "raw_durations": tuple(sorted(self._raw_durations)),
+        }
 
 
 def _find_raw_durations(path: str | Path, table: Table, block: Block) -> Iterable[str]:
@@ -189,24 +197,6 @@ def _match_header(path: str | Path, table: Table) -> tuple[tuple[str, ...], tupl
         tuple(name for place, name in enumerate(names) if place not in named),
         [name for place, name in enumerate(names) if place not in used and counts[name] == 1 and name not in needed],
     )
-
-
-def _list_identifiers(cells: Sequence[str]) -> Iterable[str]:
-    if isinstance(cells, ParsedCells):
-        return map(cells.keys.__getitem__, cells.key_indices[~cells.missing].tolist())
-    return (cell for cell in cells if not is_absent(cell))
-
-
-def _find_quartiles(table: Table, parsed: Mapping[str, NDArray[Any]]) -> dict[str, tuple[float, ...]]:
-    described = [
-        name for name, each in table.columns.items() if isinstance(each, Numeric) and (each.unit or each.plausible)
-    ]
-    present = {name: parsed[name][~np.isnan(parsed[name])] for name in described}
-    return {
-        name: tuple(np.quantile(each, [0.25, 0.5, 0.75], method="nearest").tolist())
-        for name, each in present.items()
-        if len(each)
-    }
 
 
 def _may_identify(table: Table, name: str) -> bool:
@@ -281,7 +271,3 @@ def _expected_range(column: Numeric | Date) -> tuple[float, float]:
     if isinstance(column, Numeric) and column.plausible:
         return column.plausible
     return (-np.inf, np.inf) if column.range is None else ends(column)
-
-
-def _summarise_column(name: str, cell_counts: Counter[tuple[str, str]]) -> CheckedColumn:
-    return CheckedColumn(**{kind: cell_counts[name, kind] for kind in CheckedColumn.model_fields})

@@ -6,17 +6,17 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from fedbucket.exchange.errors import RequestError
 from fedbucket.tables.cells import day, names_somebody, number
 from fedbucket.tables.persons import (
     are_measurements,
+    count_persons,
     holds_identifiers,
     names_person,
 )
 from fedbucket.tables.reading import unnamed
 from fedbucket.tables.sites import Sites
+from fedbucket.tables.tally import find_quantiles
 from fedbucket.tables.value_counts import (
     FEWEST_PERSONS,
     FORMATS,
@@ -29,8 +29,10 @@ from fedbucket.tables.value_counts import (
     propose_date,
 )
 
+ROW_NUMBER = "is an identifier: it counts the rows"
 _MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
 _UNLIKELY_REPEATS = 20  # expected among random integers, so that none occurs with a probability of e⁻²⁰
+_SPARSEST = 100  # integers per row in the span of row numbers; of random ones, one in 200 would then be a repeat
 _CALLED_NUMBER = re.compile(r"(?i)(number|nr)$")
 COUNTED = re.compile(r"(?i)platelet|cyte|phil|cell|node|lesion|copy|follicle|colony|vessel|child")
 _NUMBERED = re.compile(
@@ -83,7 +85,7 @@ def propose_input(
         return "is an identifier"
     missing = {"missing": "column"} if counts.absent else {}
     if _is_row_number(counts, files, sampled_from):
-        return "is an identifier: it counts the rows"
+        return ROW_NUMBER
     if not is_coded and (numbers := find_number_range(counts)):
         return {"kind": "numeric", "range": numbers} | missing
     if not is_coded and (dates := propose_date(counts)):
@@ -98,6 +100,20 @@ def propose_input(
     if not any(common) or (len(common) == 1 and others < FEWEST_PERSONS):
         return f"has fewer than two values that {FEWEST_PERSONS} persons share"
     return {"kind": "category", "levels": common}
+
+
+def propose_sampled_input(sites: Sites, name: str, counts: Seen, is_coded: bool) -> dict[str, Any] | str:
+    """Do the same for a column of which only some rows were counted."""
+    files, rows = len(sites.files), sum(each.survey.rows for each in sites.detections)
+    if not sites.is_large:
+        return propose_input(name, counts, files, rows, is_coded)
+    # A thin sample of whole amounts has no repeats either, so only all rows tell them from row numbers.
+    proposed = propose_input(name, counts, files, rows * _SPARSEST, is_coded)
+    if proposed == ROW_NUMBER:
+        values = count_persons(sites.sources, name)
+        if values.rows - values.count > values.rows / (10 * _SPARSEST):
+            return propose_input(name, counts, files, 0, is_coded)
+    return proposed
 
 
 def propose_duration(sites: Sites, name: str, counts: Seen) -> dict[str, Any] | None:
@@ -164,8 +180,8 @@ def is_measurement(name: str, counts: Seen, files: int) -> bool:
     """Return whether a column called "… number" is a count: by its name, or by values that repeat or crowd."""
     if not _CALLED_NUMBER.search(name) or names_person(name) or _NUMBERED.search(name) or not find_number_range(counts):
         return False
-    values = [value for value in map(number, counts.words.elements()) if not math.isnan(value)]
-    low, lower, upper, high = np.quantile(values, [0.01, 0.25, 0.75, 0.99])
+    rows = {text: count for text, count in counts.words.items() if not math.isnan(number(text))}
+    low, lower, upper, high = find_quantiles([*map(number, rows)], [*rows.values()], [0.01, 0.25, 0.75, 0.99])
     if COUNTED.search(name):
         return bool(high < 10**8)  # a cell number may be a telephone number
     repeats = max(counts.words.values()) > files  # each file may number its rows from 1

@@ -10,6 +10,7 @@ from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Category, Table
 from fedbucket.tables.checking import Checked
 from fedbucket.tables.columns import Columns
+from fedbucket.tables.tally import Tally, find_ranked
 from fedbucket.wording import SPACE, some
 
 MANY = 0.1  # share of the included rows
@@ -43,38 +44,69 @@ def warn_of_many(table: Table, checked: Sequence[Checked], incomplete: int, wher
 
 def warn_of_dependence(table: Table, rows: Columns, usable: Columns, where: str = "") -> Iterator[Notice]:
     """Yield a notice if the share of `rows` that is not `usable` differs strongly between outcomes."""
-    if not 0 < len(usable) < len(rows):
-        return
-    lost, contrasts = len(rows) - len(usable), []
-    overall = lost / len(rows)
-    for outcome, before, after in _count_outcomes(table, rows, usable):
-        if 0 < before < len(rows):
-            own, others = 1 - after / before, 1 - (len(usable) - after) / (len(rows) - before)
-            error = math.sqrt(overall * (1 - overall) * (1 / before + 1 / (len(rows) - before)))
-            if own - others > max(_STRONG, _SIGNIFICANT * error) and before - after > 2:
-                contrasts.append((own, others, outcome))
-    if not contrasts:
-        return
-    own, others, outcome = max(contrasts)
-    gaps = _count_gaps(table, rows) - _count_gaps(table, usable)
-    detail = f"{_percent(own)} of the rows with {outcome} are left out, and {_percent(others)} of the others"
-    remedy = _REMEDY
-    if table.survival or (table.validation and table.validation.time):
-        remedy += " A censored row needs the time of its last follow-up."
-    sentence = f"Which rows are left out{where} depends strongly on the outcome, which biases the result."
-    yield Notice("biased-exclusion", sentence, f"{detail}{_name_causes(gaps, lost)}.", remedy)
+    losses = OutcomeLosses(table)
+    losses.add(rows, usable)
+    return losses.warn(where)
 
 
-def _count_outcomes(table: Table, rows: Columns, usable: Columns) -> Iterator[tuple[str, int, int]]:
-    """Yield each class, or both ends of a numeric outcome, with its numbers of all and of usable rows."""
-    name = table.target
-    before, after = rows.values[name], usable.values[name]
-    for index, level in enumerate(table.classes):
-        yield f"{name!r} = {level!r}", int((before == index).sum()), int((after == index).sum())
-    if not table.classes:
-        low, high = np.quantile(before, [0.25, 0.75])
-        yield f"a low {name!r}", int((before <= low).sum()), int((after <= low).sum())
-        yield f"a high {name!r}", int((before > high).sum()), int((after > high).sum())
+class OutcomeLosses:
+    """The outcomes of all rows and of the usable ones, counted part by part."""
+
+    def __init__(self, table: Table) -> None:
+        self._table = table
+        self._all, self._usable, self._gaps = Tally(), Tally(), Counter[str]()
+
+    @property
+    def usable(self) -> int:
+        """The number of usable rows."""
+        return self._usable.total
+
+    @property
+    def lost(self) -> int:
+        """The number of the others."""
+        return self._all.total - self.usable
+
+    def add(self, rows: Columns, usable: Columns) -> None:
+        """Count more rows, and those of them that are usable."""
+        self._all.add(rows.values[self._table.target].copy())  # a view would keep its whole block
+        self._usable.add(usable.values[self._table.target].copy())
+        self._gaps.update(_count_gaps(self._table, rows))
+        self._gaps.subtract(_count_gaps(self._table, usable))
+
+    def warn(self, where: str = "") -> Iterator[Notice]:
+        """Yield a notice if the share of rows that are left out differs strongly between outcomes."""
+        contrast = max(self._list_contrasts(), default=None) if self.usable and self.lost else None
+        if contrast is None:
+            return
+        own, others, outcome = contrast
+        detail = f"{_percent(own)} of the rows with {outcome} are left out, and {_percent(others)} of the others"
+        table, remedy = self._table, _REMEDY
+        if table.survival or (table.validation and table.validation.time):
+            remedy += " A censored row needs the time of its last follow-up."
+        sentence = f"Which rows are left out{where} depends strongly on the outcome, which biases the result."
+        yield Notice("biased-exclusion", sentence, f"{detail}{_name_causes(self._gaps, self.lost)}.", remedy)
+
+    def _list_contrasts(self) -> Iterator[tuple[float, float, str]]:
+        """Yield the shares that an outcome and all others lose, where the first is clearly larger."""
+        rows = self._all.total
+        overall = self.lost / rows
+        for outcome, low, high in self._list_outcomes():
+            before, after = (each.count_between(low, high) for each in (self._all, self._usable))
+            if 0 < before < rows:
+                own, others = 1 - after / before, 1 - (self.usable - after) / (rows - before)
+                error = math.sqrt(overall * (1 - overall) * (1 / before + 1 / (rows - before)))
+                if own - others > max(_STRONG, _SIGNIFICANT * error) and before - after > 2:
+                    yield own, others, outcome
+
+    def _list_outcomes(self) -> Iterator[tuple[str, float, float]]:
+        """Yield each class, or both ends of a numeric outcome, with its bounds for `Tally.count_between`."""
+        name = self._table.target
+        for index, level in enumerate(self._table.classes):
+            yield f"{name!r} = {level!r}", index - 1, index
+        if not self._table.classes:
+            low, high = find_ranked(self._all, np.floor(np.array([0.25, 0.75]) * (self._all.total - 1)))
+            yield f"a low {name!r}", -math.inf, low
+            yield f"a high {name!r}", high, math.inf
 
 
 def _count_gaps(table: Table, rows: Columns) -> Counter[str]:

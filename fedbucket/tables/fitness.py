@@ -16,6 +16,7 @@ from fedbucket.tables.checking import Checked, check
 from fedbucket.tables.detection import Detection, detect
 from fedbucket.tables.file_section import column_heading, toml_value
 from fedbucket.tables.sources import Source, declaration_of
+from fedbucket.tables.streaming import needs_streaming
 from fedbucket.tables.survey import Survey
 
 FREQUENT = 20  # rows from which an unknown category no longer counts as rare
@@ -95,6 +96,7 @@ def detect_and_check(
     """Return the detected format and the counts under it. A file that is written as declared is read only once."""
     survey, checked = Survey({name: Counter() for name in table.columns}), None
     try:
+        survey.is_large = needs_streaming(source, table)
         checked = check(source, table, survey.add_block, holdout_key=holdout_key)
     except LimitExceeded:
         raise

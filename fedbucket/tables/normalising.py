@@ -80,6 +80,9 @@ def level_key(cell: str) -> str:
 
     A missing value gives the empty string.
     """
+    if cell.isascii() and cell.isalnum():  # most identifiers
+        text = cell.lower()
+        return "" if text in _UNKNOWN else text
     text = fold_text(cell)
     if number := _DECIMAL.fullmatch(text):
         return f"{number[1]}.{number[2]}".rstrip("0").removesuffix(".")

@@ -1,18 +1,21 @@
 """Find the column that identifies persons. This runs where the files are, and nothing is uploaded."""
 
 import re
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
+import numpy as np
+from numpy.typing import NDArray
+
 from fedbucket.exchange.errors import RequestError
-from fedbucket.tables.cells import names_somebody
+from fedbucket.tables.cells import is_absent, names_somebody
 from fedbucket.tables.normalising import parse_number
-from fedbucket.tables.parsing import parse_identifiers
+from fedbucket.tables.parsing import ParsedCells, parse_identifiers
 from fedbucket.tables.sites import Sites
 from fedbucket.tables.sources import read_raw
+from fedbucket.tables.tally import Tally, hash_texts
 
 _PERSON_WORDS = {
     *("patient", "patienten", "paciente", "pat", "pt", "subject", "subj", "participant", "person", "individual"),
@@ -125,31 +128,39 @@ def _are_persons(sites: Sites, persons: Persons) -> bool:
     """Return whether a column has too many values for a category: in one file, or in all and with few rows each."""
     if persons.count < _MIN_PERSONS:
         return False
-    if persons.rows < _LEVEL_ROWS * persons.count:
+    if persons.rows < _LEVEL_ROWS * persons.count or persons.count >= _MIN_PERSONS * len(sites.files):
         return True
     return any(count_persons([file], persons.column).count >= _MIN_PERSONS for file in sites.sources)
 
 
 def count_persons(files: Sequence[str | Path], column: str) -> Persons:
     """Return how the rows of the files belong to the persons in `column`."""
-    rows: list[int] = []
-    for file in files:
-        rows += _count_rows(file, column).values()
-    return Persons(column, len(rows), sum(rows), max(rows, default=0))
+    groups = [_tally_persons(file, column).summarise() for file in files]
+    most_rows = max((each.largest for each in groups), default=0)
+    return Persons(column, sum(each.distinct for each in groups), sum(each.total for each in groups), most_rows)
 
 
 def count_sites_per_person(files: Sequence[str | Path], column: str) -> int:
     """Return the largest number of files that have the same identifier."""
-    return max(Counter(person for file in files for person in _count_rows(file, column)).values(), default=1)
+    sites = Tally()
+    for file in files:
+        for persons, _ in _tally_persons(file, column):
+            sites.add(persons)
+    return max(sites.summarise().largest, 1)
 
 
-def _count_rows(file: str | Path, column: str) -> Counter[str]:
-    rows_per_person: Counter[str] = Counter()
+def hash_identifiers(cells: Sequence[str]) -> NDArray[np.int64]:
+    """Return a code, as of `hash_texts`, for each cell that names somebody."""
+    if isinstance(cells, ParsedCells):
+        return hash_texts(cells.keys)[cells.key_indices[~cells.missing]]
+    return hash_texts([cell for cell in cells if not is_absent(cell)])
+
+
+def _tally_persons(file: str | Path, column: str) -> Tally:
+    tally = Tally(file)
     for block in read_raw(file, [column]):
-        cells = parse_identifiers(block.columns[column])
-        rows_per_person.update(map(cells.keys.__getitem__, cells.key_indices.tolist()))
-    del rows_per_person[""]
-    return rows_per_person
+        tally.add(hash_identifiers(parse_identifiers(block.columns[column])))
+    return tally
 
 
 def describe_repeated_identifiers(sites: Sites, names: Sequence[str]) -> dict[str, str]:

@@ -17,6 +17,7 @@ from fedbucket.tables.column_kinds import (
     is_measurement,
     propose_duration,
     propose_input,
+    propose_sampled_input,
     propose_target,
     without_range,
 )
@@ -97,15 +98,7 @@ def propose(
     classes = counts.pop(target)
     target_column = propose_duration(sites, target, classes) or propose_target(files[0], target, classes, task)
     target_column.pop("missing", None)
-    proposed = {name: _propose_input(sites, name, each, name in categories) for name, each in counts.items()}
-    ignored = {name: reason for name, reason in proposed.items() if isinstance(reason, str)}
-    features = {name: column for name, column in proposed.items() if isinstance(column, dict)}
-    features |= {
-        name: each | find_shared_format(sites, name) for name, each in features.items() if each["kind"] == "date"
-    }
-    if not features:
-        reasons = "; ".join(f"{name!r} {reason}" for name, reason in list(ignored.items())[:_MAX_LISTED_COLUMNS])
-        raise TaskError(f"{files[0]}: expected a column that a model can learn {target!r} from, got none: {reasons}")
+    features, ignored = _propose_inputs(sites, counts, target, categories)
     is_class = target_column["kind"] == "category"
     content: dict[str, Any] = {
         "version": 2,
@@ -132,6 +125,23 @@ def propose(
     return Proposal(table, ignored | sites.partial, rare, classes.absent, doubtful, rare_levels, persons)
 
 
+def _propose_inputs(
+    sites: Sites, counts: Mapping[str, Seen], target: str, categories: Collection[str]
+) -> tuple[dict[str, dict[str, Any]], dict[str, str]]:
+    """Return the settings of each input, and why the other columns are ignored; raises TaskError without any input."""
+    first = Path(sites.files[0])
+    proposed = {name: _propose_input(sites, name, each, name in categories) for name, each in counts.items()}
+    ignored = {name: reason for name, reason in proposed.items() if isinstance(reason, str)}
+    features = {name: column for name, column in proposed.items() if isinstance(column, dict)}
+    features |= {
+        name: each | find_shared_format(sites, name) for name, each in features.items() if each["kind"] == "date"
+    }
+    if not features:
+        reasons = "; ".join(f"{name!r} {reason}" for name, reason in list(ignored.items())[:_MAX_LISTED_COLUMNS])
+        raise TaskError(f"{first}: expected a column that a model can learn {target!r} from, got none: {reasons}")
+    return features, ignored
+
+
 def _list_doubts(sites: Sites, counts: Mapping[str, Seen], columns: Mapping[str, dict[str, Any]]) -> dict[str, str]:
     """Return why each column may be misread. `counts` are those of the possible inputs."""
     doubts_by_column = {name: describe_doubt(each) for name, each in counts.items()}
@@ -146,11 +156,11 @@ def _list_doubts(sites: Sites, counts: Mapping[str, Seen], columns: Mapping[str,
 
 
 def _propose_input(sites: Sites, name: str, counts: Seen, is_coded: bool) -> dict[str, Any] | str:
-    sampled_from = sum(each.survey.rows for each in sites.detections) if sites.is_sampled(name) else 0
     is_coded = is_coded or (sites.is_category(name) and len(counts.words) <= MAX_LEVELS)
-    return propose_duration(sites, name, counts) or propose_input(
-        name, counts, len(sites.files), sampled_from, is_coded
-    )
+    duration = propose_duration(sites, name, counts)
+    if duration is None and sites.is_sampled(name):
+        return propose_sampled_input(sites, name, counts, is_coded)
+    return duration or propose_input(name, counts, len(sites.files), is_coded=is_coded)
 
 
 def _order_levels(sites: Sites, columns: Mapping[str, dict[str, Any]], target: str) -> None:

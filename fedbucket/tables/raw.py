@@ -54,6 +54,10 @@ class RawColumn:
         """Return the numbers that can be converted at once, NaN elsewhere, and the rows that are left to parse."""
         return np.full(len(self), np.nan), np.arange(len(self))
 
+    def has_empty(self) -> bool:
+        """Return whether a cell is empty."""
+        return "" in self._cells
+
     def without_times(self) -> "RawColumn":
         """Return cells with the same dates and, where that is cheap, fewer distinct texts."""
         return self

@@ -13,11 +13,14 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.tables import limits
+from fedbucket.tables.blocks.size import is_large
 from fedbucket.tables.cells import is_absent, names_somebody
 from fedbucket.tables.normalising import level_key
 from fedbucket.tables.persons import are_measurements, names_person
 from fedbucket.tables.raw import RawColumn
 from fedbucket.tables.sources import RawBlock, Source, declaration_of, locate_columns, read_names, read_raw
+from fedbucket.tables.tally import Tally, hash_texts
 
 _RELATIVES = re.compile(
     r"(?i)(mother|father|parent|child|baby|family|household|hh|case|fall)[\W_]*(id|no|nr|num|code)?"
@@ -64,7 +67,8 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     first = next(read_raw(source, list(dict.fromkeys([*leading, *others]))), None) if others else None
     if first is None:
         return []
-    columns = _read_candidates(source, first, others, unit)
+    is_whole = not is_large(source, len(names))
+    columns = _read_candidates(source, first, others, unit, is_whole)
     attributes = [first.columns[name].distinct()[1] for name in leading] if columns and unit is None else []
     units = columns.pop(unit or "", None)
     repeats = []
@@ -74,17 +78,49 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
         if units is not None and 2 * counts["1"] > len(set(units)):  # it numbers each person's visits
             continue
         most = max(counts.values(), default=0)
-        if most > 1 and _are_identifiers(name, counts, by_unit, attributes):
+        if (most > 1 or not is_whole) and _are_identifiers(name, counts, by_unit, attributes):
             repeats.append(Repeat(name, most))
-    return repeats
+    if is_whole:
+        return repeats
+    # The first rows of a sorted table may all be one person's, or lack the identifier.
+    named = [name for name in columns if names_person(name)]
+    return _count_repeats(source, list(dict.fromkeys([*(each.column for each in repeats), *named])), unit)
+
+
+def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> list[Repeat]:
+    """Return those columns of identifiers that repeat anywhere in a large table."""
+    if not names:
+        return []
+    tallies = {name: Tally(source) for name in names}
+    for block in read_raw(source, [*names, *filter(None, [unit])]):
+        units = hash_texts(_list_keys(block.columns[unit], source)) if unit else None
+        for name, tally in tallies.items():
+            codes = hash_texts(_list_keys(block.columns[name], source))
+            values = codes if units is None else np.column_stack([codes, units]).view("S16").ravel()
+            tally.add(values[codes != hash("")])
+    groups = {name: (_drop_units(tally, source) if unit else tally).summarise() for name, tally in tallies.items()}
+    return [Repeat(name, each.largest) for name, each in groups.items() if each.largest > 1 and each.distinct > 2]
+
+
+def _drop_units(pairs: Tally, source: Source) -> Tally:
+    """Return the identifiers of the distinct pairs of an identifier and a unit."""
+    identifiers = Tally(source)
+    for distinct, _ in pairs:
+        identifiers.add(distinct.view(np.int64)[::2])
+    return identifiers
 
 
 def _is_named(column: str) -> bool:
     return names_person(column) or names_somebody(column) or _RELATIVES.fullmatch(column) is not None
 
 
-def _read_candidates(source: Source, first: RawBlock, names: Sequence[str], unit: str | None) -> dict[str, list[str]]:
-    """Return the cells of `unit`, and of the columns that their first block does not rule out. Missing ones are ""."""
+def _read_candidates(
+    source: Source, first: RawBlock, names: Sequence[str], unit: str | None, is_whole: bool
+) -> dict[str, list[str]]:
+    """Return the cells of `unit`, and of the columns that their first block does not rule out. Missing ones are "".
+
+    Unless `is_whole`, only the first rows are read.
+    """
     candidates = [name for name in names if _may_identify(name, _list_keys(first.columns[name], source))]
     if not candidates:
         return {}
@@ -92,6 +128,8 @@ def _read_candidates(source: Source, first: RawBlock, names: Sequence[str], unit
     for block in read_raw(source, list(columns)):
         for name, cells in columns.items():
             cells += _list_keys(block.columns[name], source)
+        if not is_whole and sum(map(len, columns.values())) > limits.SAMPLE_VALUES // 3:
+            break
     return columns
 
 

@@ -4,9 +4,12 @@ import csv
 import io
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import numpy as np
 import pyarrow as pa
@@ -14,12 +17,18 @@ from pyarrow import parquet
 
 from fedbucket.exchange.errors import RequestError, TaskError
 from fedbucket.exchange.settings import FileFormat
+from fedbucket.tables.arrow import ArrowColumn, ArrowText
+from fedbucket.tables.blocks.scratch import Lease, explaining_disk_errors, scratch_root
+from fedbucket.tables.detection import Detection
+from fedbucket.tables.holdout import text_code
 from fedbucket.tables.normalising import level_key, match_name, tidy_text
 from fedbucket.tables.parsing import parse_identifiers
 from fedbucket.tables.persons import find_persons
 from fedbucket.tables.raw import Indices, RawColumn
+from fedbucket.tables.site_files import CsvFile, ParquetFolder
 from fedbucket.tables.sites import Sites
 from fedbucket.tables.sources import Source, detect_kind, list_shards, read_names, read_raw
+from fedbucket.tables.spill import ScratchTable
 from fedbucket.wording import make_id, some
 
 MOST_SITES = 100
@@ -30,7 +39,7 @@ _CELL_FORMAT = {"decimal", "thousands", "date_format", "missing", "columns"}  # 
 
 @dataclass(frozen=True)
 class Division:
-    """The rows of each site, as the content of a file.
+    """The rows of each site, as the content of a file or, for a large table, on disk.
 
     Attributes:
         contents: by the site's name.
@@ -38,7 +47,7 @@ class Division:
         rows_without_site: how many rows are in none.
     """
 
-    contents: Mapping[str, bytes] = field(repr=False)
+    contents: Mapping[str, bytes | ScratchTable] = field(repr=False)
     suffix: str
     declared: FileFormat
     rows_without_site: int
@@ -49,7 +58,7 @@ def divide_by_column(whole: Sites, column: str) -> Division:
     column = match_name(column, whole.names)
     if column not in whole.names:
         raise RequestError("site", f"expected one of the columns {some(whole.names, 10)}, got {column!r}")
-    texts, indices = _read_column(whole.sources[0], column).distinct()
+    texts = _list_site_names(whole, column)
     spellings: dict[str, str] = {}
     for text in filter(level_key, texts):
         name = tidy_text(text)
@@ -62,13 +71,34 @@ def divide_by_column(whole: Sites, column: str) -> Division:
         problem = f"expected 2 to {MOST_SITES} sites in {column!r}, got {len(spellings):,}: {remedy}"
         raise RequestError("site", problem, related=["sites"])
     keys = sorted(spellings, key=lambda key: (make_id(key), key))
-    places = np.array([keys.index(level_key(text)) if level_key(text) else -1 for text in texts])
-    return _divide(whole, [spellings[key] for key in keys], places[indices])
+    places = {key: place for place, key in enumerate(keys)}
+
+    def place_rows(cells: RawColumn) -> Indices:
+        texts, indices = cells.distinct()
+        return np.array([places.get(level_key(text), -1) for text in texts])[indices]
+
+    names = [spellings[key] for key in keys]
+    if whole.is_large:
+        return _divide_on_disk(whole, names, column, place_rows)
+    return _divide(whole, names, place_rows(_read_column(whole.sources[0], column)))
+
+
+def _list_site_names(whole: Sites, column: str) -> list[str]:
+    if not whole.is_large:
+        return _read_column(whole.sources[0], column).distinct()[0]
+    if whole.is_sampled(column):
+        problem = f"expected 2 to {MOST_SITES} sites in {column!r}, got thousands: group them, or name another column"
+        raise RequestError("site", problem, related=["sites"])
+    return list(whole.values(column)[0])
 
 
 def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callable[[int], Indices]) -> Division:
     """Return sites of equally many rows or persons. `person` is a column, "" for none, or None to look for one."""
     persons = None if person == "" else find_persons(whole, whole.names, person and match_name(person, whole.names))
+    if whole.is_large:
+        names = _number_sites(sites, persons.count if persons else MOST_SITES)
+        column = persons.column if persons else whole.names[0]
+        return _divide_on_disk(whole, names, column, partial(_deal_block, sites, persons is not None, permute))
     units = np.arange(whole.detections[0].survey.rows)
     if persons is not None:
         cells = parse_identifiers(_read_column(whole.sources[0], persons.column))
@@ -76,11 +106,24 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
         owners = np.unique(identifiers, return_inverse=True)[1]
         units = np.where(identifiers == "", len(units) + units, owners)
     distinct, units = np.unique(units, return_inverse=True)
-    most = min(MOST_SITES, len(distinct))
+    return _divide(whole, _number_sites(sites, len(distinct)), permute(len(distinct))[units] % sites)
+
+
+def _deal_block(sites: int, has_persons: bool, permute: Callable[[int], Indices], cells: RawColumn) -> Indices:
+    """Return each row's site. A person's follows from the identifier, so that sites are only about equally large."""
+    places = permute(sites)[permute(len(cells)) % sites]
+    if not has_persons:
+        return places
+    persons = parse_identifiers(cells)
+    own = np.array([int(text_code(f"site of {key}")) % sites for key in persons.keys])
+    return np.where(persons.missing, places, own[persons.key_indices])
+
+
+def _number_sites(sites: int, units: int) -> list[str]:
+    most = min(MOST_SITES, units)
     if not 2 <= sites <= most:
         raise RequestError("sites", f"expected 2 to {most} sites for this table, got {sites}")
-    names = [f"site-{number:0{len(str(sites))}}" for number in range(1, sites + 1)]
-    return _divide(whole, names, permute(len(distinct))[units] % sites)
+    return [f"site-{number:0{len(str(sites))}}" for number in range(1, sites + 1)]
 
 
 def format_parquet(table: Any) -> bytes:
@@ -100,11 +143,49 @@ def _divide(whole: Sites, names: Sequence[str], places: Indices) -> Division:
     table, separator = _load(detection.source, whole.names), detection.survey.separator
     parts = ((name, table.filter(places == place)) for place, name in enumerate(names))
     contents = {name: _format_csv(part, separator) if separator else format_parquet(part) for name, part in parts}
+    return _describe_division(detection, contents, int((places < 0).sum()))
+
+
+def _divide_on_disk(
+    whole: Sites, names: Sequence[str], column: str, place_rows: Callable[[RawColumn], Indices]
+) -> Division:
+    """Do the same block by block. `place_rows` returns the places for some cells of `column`."""
+    detection, root = whole.detections[0], scratch_root()
+    lease, separator = Lease(root, uuid4().hex), detection.survey.separator
+    paths = [lease.path / f"site-{place}" for place in range(len(names))]
+    sizes = np.zeros(len(names), np.int64)
+    with explaining_disk_errors(root), ExitStack() as stack:
+        files = [CsvFile(path, separator) if separator else ParquetFolder(path) for path in paths]
+        for file in files:
+            stack.callback(file.close)
+        for block in read_raw(detection.source, whole.names):
+            rows = pa.table({name: _to_array(block.columns[name], bool(separator)) for name in whole.names})
+            places = place_rows(block.columns[column])
+            for place in np.unique(places[places >= 0]).tolist():
+                files[place].append(rows.filter(places == place))
+            sizes += np.bincount(places[places >= 0], minlength=len(names))
+    if not sizes.all():
+        raise RequestError("sites", f"this table has too few persons for {len(names)} sites: choose fewer")
+    contents = {name: ScratchTable(path, lease) for name, path in zip(names, paths, strict=True)}
+    return _describe_division(detection, contents, detection.survey.rows - int(sizes.sum()))
+
+
+def _to_array(cells: RawColumn, is_text: bool) -> Any:
+    if is_text:
+        return cells.array if isinstance(cells, ArrowText) else pa.array(cells.texts(), pa.string())
+    if isinstance(cells, ArrowColumn) and not cells.is_category and cells.durations() is None:
+        return cells.array
+    return _join_cells([cells])
+
+
+def _describe_division(
+    detection: Detection, contents: Mapping[str, bytes | ScratchTable], rows_without_site: int
+) -> Division:
     kept = {name: getattr(detection.declared, name) for name in _CELL_FORMAT}
     # A guess is not passed on, so that the proposal asks to confirm it.
     kept["columns"] = {name: own for name, own in kept["columns"].items() if name not in detection.ambiguous}
     declared = FileFormat(**kept, multiline=detection.declared.multiline)
-    return Division(contents, ".csv" if separator else ".parquet", declared, int((places < 0).sum()))
+    return Division(contents, ".csv" if detection.survey.separator else ".parquet", declared, rows_without_site)
 
 
 def _load(source: Source, names: Sequence[str]) -> Any:

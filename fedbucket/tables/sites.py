@@ -11,6 +11,8 @@ from typing import NamedTuple
 import numpy as np
 
 from fedbucket.exchange.errors import TaskError
+from fedbucket.tables import limits
+from fedbucket.tables.blocks.size import rows_within
 from fedbucket.tables.cells import word
 from fedbucket.tables.detection import MOSTLY, Detection, count_dates, detect, read_numbers
 from fedbucket.tables.file_section import column_heading, toml_value
@@ -75,6 +77,13 @@ class Sites:
             }
             sources.append(Source.of(detection.source, detection.declared.model_copy(update={"columns": columns})))
         return sources
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the files together are too large to hold."""
+        surveys = [each.survey for each in self.detections]
+        most_rows = rows_within(limits.LARGE_VALUES, len(surveys[0].values))
+        return any(each.is_large for each in surveys) or sum(each.rows for each in surveys) > most_rows
 
     def values(self, name: str) -> list[Counter[str]]:
         """Return each file's counts of a column's texts."""

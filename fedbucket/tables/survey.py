@@ -6,13 +6,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
+from numpy.random import Generator, default_rng  # noqa: TID251 - seeded, so that a file always has the same survey
 
+from fedbucket.tables.blocks.size import is_large
 from fedbucket.tables.normalising import is_missing, parse_number
 from fedbucket.tables.raw import RawColumn, Skipped, typed_text
 from fedbucket.tables.sources import RawBlock, Source, read_raw
 
 _MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
 _SAMPLE_ROWS = 100  # rows of each further block
+_LARGE_DISTINCT = 150_000  # distinct values that are kept of a large table, over all columns
+_FEWEST_KEPT, _MOST_KEPT = 3000, 20_000  # of these, per column
 
 
 @dataclass
@@ -24,6 +28,7 @@ class Survey:
         sampled: the columns with so many distinct values that only some rows were counted.
         durations, categories: the columns that a typed file declares as such. Durations are counted in days.
         orders: by column, each order of levels that a part of the file declares.
+        is_large: whether the table is. Each of its rows is then equally likely to be in a column's sample.
     """
 
     values: dict[str, Counter[str]]
@@ -34,6 +39,9 @@ class Survey:
     durations: set[str] = field(default_factory=set)
     categories: set[str] = field(default_factory=set)
     orders: dict[str, set[tuple[str, ...]]] = field(default_factory=dict)
+    is_large: bool = False
+    _rates: dict[str, float] = field(default_factory=dict)
+    _random: Generator = field(default_factory=lambda: default_rng(0), compare=False)
     _present: dict[str, Counter[str]] = field(default_factory=dict)
 
     def add_block(self, block: RawBlock) -> None:
@@ -47,6 +55,9 @@ class Survey:
     def add(self, name: str, cells: RawColumn) -> None:
         """Count the next cells of a column."""
         counts, cells = self.values[name], self._read_type(name, cells)
+        if self.is_large:
+            self._add_evenly(name, cells)
+            return
         if name not in self.sampled and self.rows + len(cells) > _MAX_DISTINCT * 2:
             probe = cells.take(np.arange(min(len(cells), _MAX_DISTINCT * 2))).distinct()[0]
             if max(len(counts), len(probe)) > _MAX_DISTINCT:
@@ -54,6 +65,26 @@ class Survey:
         if name in self.sampled:
             size = _SAMPLE_ROWS if counts else _MAX_DISTINCT
             cells = cells.take(np.unique(np.linspace(0, len(cells) - 1, size).astype(np.intp)))
+        self._count(name, cells)
+
+    def _add_evenly(self, name: str, cells: RawColumn) -> None:
+        """Count each cell with the column's rate, which is halved, also for earlier cells, until few values remain."""
+        rate, has_empty = self._rates.get(name, 1.0), "" in self.values[name] or cells.has_empty()
+        if rate < 1:
+            cells = cells.take(np.flatnonzero(self._random.random(len(cells)) < rate))
+        self._count(name, cells)
+        counts = self.values[name]
+        while len(counts) > np.clip(_LARGE_DISTINCT // len(self.values), _FEWEST_KEPT, _MOST_KEPT):
+            kept = self._random.binomial(np.array(list(counts.values())), 0.5).tolist()
+            counts = Counter({text: rows for text, rows in zip(counts, kept, strict=True) if rows})
+            rate /= 2
+            self.sampled.add(name)
+        if has_empty:  # however rare they are, the proposal must provide for them
+            counts.setdefault("", 1)
+        self.values[name], self._rates[name] = counts, rate
+
+    def _count(self, name: str, cells: RawColumn) -> None:
+        counts = self.values[name]
         texts, indices = cells.distinct()
         for text, rows in zip(texts, np.bincount(indices).tolist(), strict=True):
             counts[text] += rows
@@ -88,6 +119,7 @@ def take_survey(source: Source, names: Sequence[str]) -> Survey:
     """Read a table once and count the values of some columns; raises TaskError if it is malformed."""
     survey = Survey({name: Counter() for name in names})
     if names:
+        survey.is_large = is_large(source, len(names))
         for block in read_raw(source, names, survey.skipped):
             survey.add_block(block)
     return survey

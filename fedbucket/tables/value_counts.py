@@ -91,21 +91,23 @@ def count_values(sites: Sites, target: str, person: str | None) -> dict[str, See
                 standard[texts[text]] += rows
             counts[name].add(standard)
     if person:
-        names = [name for name, each in counts.items() if name != person and _may_be_category(each, name == target)]
+        names = [name for name, each in counts.items() if name != person and _may_be_category(each)]
         for place, source in enumerate(sites.sources):
             for block in read_raw(source, [person, *names]):
                 identifiers = parse_identifiers(block.columns[person])
                 for name in names:
                     for text, keys in _group_persons(block.columns[name], identifiers):
-                        counts[name].add_persons(spellings[name][place].get(text, text), ((place, key) for key in keys))
+                        standard_text = spellings[name][place].get(text, text)
+                        if text in spellings[name][place] or word(text) in counts[name].words or is_absent(text):
+                            counts[name].add_persons(standard_text, ((place, key) for key in keys))
     is_text = {
         name: each.markers and not (find_number_range(each) or propose_date(each)) for name, each in counts.items()
     }
     return {name: each.as_category() if is_text[name] else each for name, each in counts.items()}
 
 
-def _may_be_category(counts: Seen, is_target: bool) -> bool:
-    return is_target or len(counts.words) <= MAX_LEVELS or has_common_codes(counts)
+def _may_be_category(counts: Seen) -> bool:
+    return len(counts.words) <= MAX_LEVELS or has_common_codes(counts)
 
 
 def has_common_codes(counts: Seen) -> bool:

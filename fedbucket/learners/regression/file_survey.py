@@ -1,6 +1,7 @@
 """What a proposed regression takes from the sites' files: event codes, a time grid, and remarks on the inputs."""
 
 from collections import Counter
+from collections.abc import Iterable
 from itertools import islice
 
 import numpy as np
@@ -12,7 +13,10 @@ from fedbucket.learners.regression.time_grid import FOLLOWED
 from fedbucket.learners.sums.distribution import round_between
 from fedbucket.tables.cells import is_absent, number, word
 from fedbucket.tables.columns import Columns
+from fedbucket.tables.parsing import ParsedCells, parse_raw
 from fedbucket.tables.sites import Sites
+from fedbucket.tables.sources import Source, read_raw
+from fedbucket.tables.tally import find_quantiles
 
 _MOST_CODES = 12  # distinct numbers that may be the codes of a category
 _LEAST_FILLED = 0.25  # of the bounds of a target
@@ -26,13 +30,28 @@ def is_flag(sites: Sites, name: str) -> bool:
 
 def require_numbers(sites: Sites, name: str, expected: str, lowest: float = 0.0) -> None:
     """Raise TaskError for a cell that is no number, or below `lowest`. `expected` words that for the error."""
-    for file, cells in zip(sites.files, _count_cells(sites, name), strict=True):
+    for file, source, cells in zip(sites.files, sites.sources, _count_cells(sites, name), strict=True):
         invalid = [text for text in cells if not number(text) >= lowest]
-        if invalid:
-            rows = sum(cells[text] for text in invalid)
+        example, rows = next(iter(invalid), ""), sum(cells[text] for text in invalid)
+        if sites.is_large and sites.is_sampled(name):
+            example, rows = _find_invalid(source, name, Numeric.model_validate(sites.describe_number(name)), lowest)
+        if rows:
             raise TaskError(
-                f"{file}: expected {expected} in {name!r}, got {invalid[0]!r} ({rows} rows): correct these cells"
+                f"{file}: expected {expected} in {name!r}, got {example!r} ({rows} rows): correct these cells"
             )
+
+
+def _find_invalid(source: Source, name: str, column: Numeric, lowest: float) -> tuple[str, int]:
+    """Return the first cell of a whole table that is no number from `lowest` on, and how many there are."""
+    example, rows = "", 0
+    for block in read_raw(source, [name]):
+        cells = parse_raw({name: column}, block, source.declared)[name]
+        assert isinstance(cells, ParsedCells), "`parse_raw` parses every column"
+        invalid = np.flatnonzero(~(cells.values >= lowest) & ~cells.missing)
+        if len(invalid) and not rows:
+            example = cells[invalid[0]]
+        rows += len(invalid)
+    return example, rows
 
 
 def read_event_levels(sites: Sites, name: str) -> list[str]:
@@ -48,8 +67,7 @@ def read_event_levels(sites: Sites, name: str) -> list[str]:
 def propose_grid(sites: Sites, time: str) -> list[float]:
     """Return round, equally spaced times that cover most of the follow-up."""
     cells = sum(_count_cells(sites, time), Counter[str]())
-    times = np.repeat([number(text) for text in cells], list(cells.values()))
-    end = float(np.quantile(times, FOLLOWED)) if len(times) else 0.0
+    end = find_quantiles([*map(number, cells)], [*cells.values()], [FOLLOWED])[0] if cells else 0.0
     if not end > 0:
         raise RequestError("time", f"expected times above 0 in {time!r}, got none")
     step = round_between(0.7 * end / _INTERVALS, 1.4 * end / _INTERVALS)
@@ -67,36 +85,44 @@ def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
     return codes
 
 
-def describe_incomplete_rows(table: Table, rows: Columns) -> dict[str, str]:
+def describe_incomplete_rows(table: Table, parts: Iterable[Columns]) -> dict[str, str]:
     """Return a remark on each input for which rows are left out; raises RequestError if too few rows remain."""
-    design, remarks = Design(table), {}
+    design, remarks, total, complete = Design(table), {}, 0, 0
+    lacking, not_positive = Counter[str](), Counter[str]()
+    for rows in parts:
+        total += len(rows)
+        complete += len(design.complete_rows(rows))
+        for name, column in design.inputs.items():
+            cells = rows.values[design.source(name)]
+            is_lacking = cells == len(column.levels) if isinstance(column, Category) else np.isnan(cells)
+            lacking[name] += int(np.count_nonzero(is_lacking))
+            not_positive[name] += int(np.count_nonzero(cells <= 0))
     for name, column in design.inputs.items():
         source = design.source(name)
-        cells = rows.values[source]
-        if isinstance(column, Category):
-            lacking, remedy = np.count_nonzero(cells == len(column.levels)), "add its levels"
-        else:
-            lacking, remedy = np.count_nonzero(np.isnan(cells)), 'set missing = "column"'
-        if lacking:
-            remarks[source] = f"is missing or rare in {lacking} rows, which are left out: {remedy}, or leave it out"
-        if source != name and (cells <= 0).any():
-            remark = f"is 0 or less in {np.count_nonzero(cells <= 0)} rows, which have no logarithm and are left out"
+        if lacking[name]:
+            remedy = "add its levels" if isinstance(column, Category) else 'set missing = "column"'
+            remarks[source] = (
+                f"is missing or rare in {lacking[name]} rows, which are left out: {remedy}, or leave it out"
+            )
+        if source != name and not_positive[name]:
+            remark = f"is 0 or less in {not_positive[name]} rows, which have no logarithm and are left out"
             remarks[source] = "; it also ".join(filter(None, [remarks.get(source), remark]))
-    complete, terms = len(design.complete_rows(rows)), len(design.terms)
+    terms = len(design.terms)
     if complete <= terms:
         causes = "; ".join(f"{name!r} {remark.partition(',')[0]}" for name, remark in remarks.items())
-        problem = f"expected more complete rows than the {terms} terms, got {complete} of {len(rows)}"
+        problem = f"expected more complete rows than the {terms} terms, got {complete} of {total}"
         raise RequestError("inputs", f"{problem}: choose fewer columns. {causes}")
     return remarks
 
 
-def describe_loose_bounds(table: Table, rows: Columns) -> dict[str, str]:
+def describe_loose_bounds(table: Table, parts: Iterable[Columns]) -> dict[str, str]:
     """Return a remark on a numeric target whose values fill only a small part of its bounds."""
-    target, values = table.columns[table.target], rows.values[table.target]
-    if not isinstance(target, Numeric) or target.range is None or not len(values):
+    target = table.columns[table.target]
+    if not isinstance(target, Numeric) or target.range is None:
         return {}
     low, high = target.range
-    if np.ptp(values) >= _LEAST_FILLED * (high - low):
+    ends = [(rows.values[table.target].min(), rows.values[table.target].max()) for rows in parts if len(rows)]
+    if not ends or np.ptp(ends) >= _LEAST_FILLED * (high - low):
         return {}
     remedy = "pass the tightest --bounds that you know without these files"
     return {table.target: f"fills under a quarter of its bounds, which can widen intervals several times: {remedy}"}

@@ -1,7 +1,7 @@
 """What a private regression can find, from its declared rows, its terms and, if that is known, its event rate."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from fedbucket.exchange.notices import Notice
@@ -111,16 +111,17 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
     return Forecast(notices=tuple(notices))
 
 
-def measure_event_rate(table: Table, rows: Columns) -> float | None:
+def measure_event_rate(table: Table, rows: Columns | Iterable[Columns]) -> float | None:
     """Return the share of the complete rows with an event; None if there are none. It has no noise: never send it."""
-    rows = Design(table).complete_rows(rows)
-    if not len(rows):
-        return None
-    outcomes = rows.values[table.target]
-    events = outcomes == table.classes.index(table.positive_class) if table.classes else outcomes > 0
-    if table.survival is not None:  # a private fit's follow-up ends with the grid
-        events &= rows.values[table.survival.time] <= table.survival.grid[-1]
-    return float(events.mean())
+    total = events = 0
+    for part in map(Design(table).complete_rows, [rows] if isinstance(rows, Columns) else rows):
+        outcomes = part.values[table.target]
+        has_event = outcomes == table.classes.index(table.positive_class) if table.classes else outcomes > 0
+        if table.survival is not None:  # a private fit's follow-up ends with the grid
+            has_event &= part.values[table.survival.time] <= table.survival.grid[-1]
+        total += len(part)
+        events += int(has_event.sum())
+    return events / total if total else None
 
 
 def _describe_rate(event_rate: float | None) -> str:

@@ -6,6 +6,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Self
 
+import numpy as np
+
 from fedbucket.exchange.errors import RequestError
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings, Table
@@ -29,9 +31,9 @@ from fedbucket.learners.regression.options import OPTIONS
 from fedbucket.learners.regression.references import choose_references
 from fedbucket.learners.regression.specification import Specification, change_section, specify_table
 from fedbucket.tables.column_options import split_level
-from fedbucket.tables.columns import Columns, join_columns, read_split
 from fedbucket.tables.proposal import Proposal, propose
 from fedbucket.tables.sites import Sites
+from fedbucket.tables.streaming import PooledRows, StoredRows
 from fedbucket.wording import count
 
 _EXACT_ROUNDS = 10
@@ -191,18 +193,17 @@ def propose_regression(
     ignored = {name: reason for name, reason in proposal.ignored.items() if name not in content["columns"]}
     table, unused = specify_table(content, ignored, request, include)
     table = with_event(table, event_level)
-    by_site = [read_split(source, table).training for source in sites.sources]
-    rows = join_columns(by_site)
+    rows = PooledRows(sites.sources, table)
     table = _adapt_grid(table, rows, request, has_grid, time_unit)
     if request.chooses_references:
-        table = choose_references(table, rows, [name for name in table.features if sites.list_orders(name)])
+        table = choose_references(table, rows.sample(), [name for name in table.features if sites.list_orders(name)])
     doubtful = _describe_codes(sites, table) | file_survey.describe_incomplete_rows(table, rows)
     for name in table.non_negative:  # a prediction may have ignored these columns
         for doubt in sites.list_time_doubts(name):
             doubtful[name] = doubt
     if request.private:
         doubtful |= file_survey.describe_loose_bounds(table, rows)
-    table, notices = _adjust_for_site(table, by_site, request)
+    table, notices = _adjust_for_site(table, rows.by_site, request)
     return replace(
         RegressionProposal(**vars(proposal), event_rate=measure_event_rate(table, rows)),
         table=table,
@@ -248,7 +249,7 @@ def _propose_site_effects(table: Table, request: Specification) -> Table:
     return change_section(table, site_effects=AUTO) if is_default else table
 
 
-def _adjust_for_site(table: Table, sites: list[Columns], request: Specification) -> tuple[Table, list[Notice]]:
+def _adjust_for_site(table: Table, sites: list[StoredRows], request: Specification) -> tuple[Table, list[Notice]]:
     """Return the table with the default site effects, unless the files show that an input is inseparable from site."""
     is_required = bool(request.site_effects) or (table.survival is not None and not request.private)
     if request.site_effects is False and not is_required:
@@ -262,14 +263,15 @@ def _adjust_for_site(table: Table, sites: list[Columns], request: Specification)
     return table, [site_adjustment.warn_of_inseparable(inseparable, is_required)]
 
 
-def _adapt_grid(table: Table, rows: Columns, request: Specification, is_given: bool, unit: str | None) -> Table:
+def _adapt_grid(table: Table, rows: PooledRows, request: Specification, is_given: bool, unit: str | None) -> Table:
     """Return the table with the grid that suits the rows. A private study keeps its few steps unless it asks."""
     if table.survival is None:
         return table
-    time_grid.check_horizon(rows.values[table.survival.time], request.horizon)
+    longest = [np.nanmax(part.values[table.survival.time], initial=0.0) for part in rows]
+    time_grid.check_horizon(np.array(longest), request.horizon)
     grid = request.grid
     if not is_given and (request.steps or not request.private):
-        grid = time_grid.choose_grid(table, rows, _find_unit(table, unit), request.steps, request.horizon)
+        grid = time_grid.choose_grid(table, rows.sample(), _find_unit(table, unit), request.steps, request.horizon)
     return _set_grid(table, grid, request, is_chosen=is_given)
 
 

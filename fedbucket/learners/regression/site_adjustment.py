@@ -1,6 +1,7 @@
 """Whether a new regression can have the site effects that it gets by default."""
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,37 +13,45 @@ from fedbucket.learners.regression.design import MAX_TERMS, Design
 from fedbucket.learners.regression.families import response_of
 from fedbucket.learners.regression.forecast import forecast_regression
 from fedbucket.models.coefficients import list_some
-from fedbucket.tables.columns import Columns, join_columns
+from fedbucket.tables.columns import Columns
 from fedbucket.tables.encoding import Floats
+from fedbucket.tables.streaming import StoredRows
 
 _SINGULAR = 1e-10  # eigenvalue of the terms' covariance, scaled by their variances over all sites
 _UNADJUSTED = "The model is not adjusted for site, so differences between sites can confound its estimates."
 
 
-def find_inseparable_inputs(table: Table, sites: Sequence[Columns]) -> list[str]:
+def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[str]:
     """Return the inputs with a term that the pooled rows determine, but the comparisons within sites do not."""
     design = Design(table)
-    sites = [rows for rows in map(design.complete_rows, sites) if len(rows)]
     if len(sites) < 2 or not design.inputs:
         return []
-    state, pooled = design.initial_state(), join_columns(sites)
-    state["design.centres"] = np.array(
-        [np.nan_to_num(design.values_of(name, pooled.values)).mean() for name in design.numbers]
-    )
 
-    def scatter(rows: Columns) -> Floats:
-        means = sum(design.matrix(state, chunk.values).sum(axis=0) for chunk in rows.chunks()) / len(rows)
-        centred = (design.matrix(state, chunk.values) - means for chunk in rows.chunks())
+    def read_chunks(*chosen: StoredRows) -> Iterator[Columns]:
+        return (chunk for site in chosen for rows in site for chunk in design.complete_rows(rows).chunks())
+
+    sizes, sums = Counter[StoredRows](), np.zeros(len(design.numbers))
+    for site in sites:
+        for chunk in read_chunks(site):
+            sizes[site] += len(chunk)
+            sums += [np.nan_to_num(design.values_of(name, chunk.values)).sum() for name in design.numbers]
+    if len(sizes) < 2:
+        return []
+    state = design.initial_state()
+    state["design.centres"] = sums / sizes.total()
+    totals = {site: sum(design.matrix(state, each.values).sum(axis=0) for each in read_chunks(site)) for site in sizes}
+
+    def scatter(*chosen: StoredRows) -> Floats:
+        means = sum(totals[site] for site in chosen) / sum(sizes[site] for site in chosen)
+        centred = (design.matrix(state, chunk.values) - means for chunk in read_chunks(*chosen))
         return np.asarray(sum(each.T @ each for each in centred))
 
-    def is_informative(rows: Columns) -> bool:
-        responses = response_of(design, state, rows.values)
-        return table.family == "gaussian" or bool(
-            responses.any() and not (table.family == "binomial" and responses.all())
-        )
+    def is_informative(site: StoredRows) -> bool:
+        events = sum(int(np.count_nonzero(response_of(design, state, each.values))) for each in read_chunks(site))
+        return table.family == "gaussian" or (events > 0 and not (table.family == "binomial" and events == sizes[site]))
 
-    total = scatter(pooled)
-    within = sum((scatter(rows) for rows in sites if is_informative(rows)), np.zeros_like(total))
+    total = scatter(*sizes)
+    within = sum((scatter(site) for site in sizes if is_informative(site)), np.zeros_like(total))
     lost = _find_aliased(within, np.diag(total)) & ~_find_aliased(total, np.diag(total))
     return sorted({design.source(factor.column) for index in np.flatnonzero(lost) for factor in design.terms[index]})
 

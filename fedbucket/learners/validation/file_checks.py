@@ -1,5 +1,6 @@
 """What one site's rows show about the predictions to validate. It has no noise, and stays at the site."""
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -36,23 +37,57 @@ def list_remarks(table: Table, rows: Columns, model: TableModel | None = None) -
     Args:
         model: the pinned model, where it is at hand.
     """
-    has_cells = np.ones(len(rows), np.bool_)
-    for name, is_valid in find_valid_cells(table, rows).items():
-        has_cells &= is_valid
-        if not is_valid.all():
-            yield Remark(name, f"is missing, unlisted or not valid in {_describe_left_out(~is_valid)}")
-    is_complete = find_complete(table, rows)
-    if (has_cells & ~is_complete).any():
-        yield _describe_invalid_risks(table, has_cells & ~is_complete)
-    complete = rows.take(is_complete)
-    if model is not None:
-        yield from _describe_unfamiliar(model, complete)
-    elif table.classes and section_of(table).model is None and section_of(table).time is None:
-        yield from _compare_events(table, complete)
+    counts = RowCounts(table, model)
+    counts.add(rows)
+    return counts.list_remarks()
 
 
-def _describe_left_out(is_left_out: np.ndarray) -> str:
-    return f"{np.count_nonzero(is_left_out):,} of {count(len(is_left_out), 'row')}, which are left out"
+class RowCounts:
+    """What `list_remarks` reports, counted part by part.
+
+    Attributes:
+        rows, complete: the numbers of all rows, and of those with a usable prediction.
+    """
+
+    def __init__(self, table: Table, model: TableModel | None = None) -> None:
+        self._table, self._model = table, model
+        self.rows = self.complete = self._invalid_risks = self._observed = 0
+        self._expected = 0.0
+        self._invalid, self._unfamiliar = Counter[str](), Counter[str]()
+
+    def add(self, rows: Columns) -> None:
+        """Count more rows."""
+        table, has_cells = self._table, np.ones(len(rows), np.bool_)
+        for name, is_valid in find_valid_cells(table, rows).items():
+            has_cells &= is_valid
+            self._invalid[name] += int(np.count_nonzero(~is_valid))
+        is_complete = find_complete(table, rows)
+        complete = rows.take(is_complete)
+        self.rows += len(rows)
+        self.complete += len(complete)
+        self._invalid_risks += int(np.count_nonzero(has_cells & ~is_complete))
+        if self._model is not None:
+            for name, is_unfamiliar in find_unfamiliar(self._model, complete).items():
+                self._unfamiliar[name] += int(np.count_nonzero(is_unfamiliar))
+        elif table.classes and section_of(table).model is None and section_of(table).time is None:
+            self._observed += int(np.count_nonzero(complete.values[table.target] == event_of(table)))
+            self._expected += float(predict_given(table, complete).sum())
+
+    def list_remarks(self) -> Iterator[Remark]:
+        """Yield the remarks on the rows so far."""
+        for name, invalid in self._invalid.items():
+            if invalid:
+                yield Remark(name, f"is missing, unlisted or not valid in {self._describe_left_out(invalid)}")
+        if self._invalid_risks:
+            yield _describe_invalid_risks(self._table, self._describe_left_out(self._invalid_risks))
+        for name, unfamiliar in self._unfamiliar.items():
+            if unfamiliar > MOST_UNFAMILIAR * self.complete:
+                where = f"{unfamiliar:,} of {count(self.complete, 'row')}"
+                yield Remark(name, f"is missing, unlisted or far outside the model's range in {where}: check its unit")
+        yield from _compare_events(self._table, self._observed, self._expected)
+
+    def _describe_left_out(self, rows: int) -> str:
+        return f"{rows:,} of {count(self.rows, 'row')}, which are left out"
 
 
 def _list_sources(table: Table) -> list[str]:
@@ -60,25 +95,15 @@ def _list_sources(table: Table) -> list[str]:
     return sorted(section.score.kinds) if section.score else [str(section.column)]
 
 
-def _describe_invalid_risks(table: Table, is_invalid: np.ndarray) -> Remark:
-    left_out, first = _describe_left_out(is_invalid), _list_sources(table)[0]
+def _describe_invalid_risks(table: Table, left_out: str) -> Remark:
+    first = _list_sources(table)[0]
     if section_of(table).score is None:
         remedy = f"percentages need `factor = 0.01` in [file.columns.{first}] of that site's client file"
         return Remark(first, f"is no risk from 0 to 1 in {left_out}: {remedy}")
     return Remark(first, f"and the rest of the score give no risk from 0 to 1 in {left_out}: check the units")
 
 
-def _describe_unfamiliar(model: TableModel, rows: Columns) -> Iterator[Remark]:
-    for name, is_unfamiliar in find_unfamiliar(model, rows).items():
-        unfamiliar = np.count_nonzero(is_unfamiliar)
-        if unfamiliar > MOST_UNFAMILIAR * len(rows):
-            where = f"{unfamiliar:,} of {count(len(rows), 'row')}"
-            yield Remark(name, f"is missing, unlisted or far outside the model's range in {where}: check its unit")
-
-
-def _compare_events(table: Table, rows: Columns) -> Iterator[Remark]:
-    observed = int(np.count_nonzero(rows.values[table.target] == event_of(table)))
-    expected = float(predict_given(table, rows).sum())
+def _compare_events(table: Table, observed: int, expected: float) -> Iterator[Remark]:
     smaller, larger = sorted([observed, expected])
     if larger >= max(FREQUENT, _IMPLAUSIBLE * smaller):
         sources = some([*map(repr, _list_sources(table))])

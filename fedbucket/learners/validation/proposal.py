@@ -5,8 +5,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
-import numpy as np
-
 from fedbucket.exchange.errors import RequestError, TaskError
 from fedbucket.exchange.settings import Table, read_settings_file
 from fedbucket.exchange.settings.models import VALIDATION_EPSILON
@@ -15,9 +13,9 @@ from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import find_column, retarget
-from fedbucket.learners.validation.file_checks import list_remarks
+from fedbucket.learners.validation.file_checks import RowCounts
 from fedbucket.learners.validation.kind import MODEL_FILE
-from fedbucket.learners.validation.predictions import find_complete, load_model
+from fedbucket.learners.validation.predictions import load_model
 from fedbucket.learners.validation.specification import (
     SHARED_SETTINGS,
     Specification,
@@ -25,10 +23,10 @@ from fedbucket.learners.validation.specification import (
     table_for_predictions,
 )
 from fedbucket.models.table_model import TableModel
-from fedbucket.tables.columns import read_split
 from fedbucket.tables.normalising import match_name
 from fedbucket.tables.proposal import Proposal, propose
 from fedbucket.tables.sites import Sites
+from fedbucket.tables.streaming import stream_rows
 
 _FIGURE_OPTIONS = (
     Option("--horizon", "horizon", "Survival: the time up to which the risk is predicted.", "TIME", float, above=0),
@@ -188,17 +186,20 @@ def _require_columns(sites: Sites, request: Specification) -> None:
 
 def _judge_files(sites: Sites, table: Table, model: TableModel | None) -> dict[str, str]:
     """Return remarks by column, on each file by itself; raises TaskError if no file has mostly usable predictions."""
-    files = [read_split(source, table).training for source in sites.sources]
-    lacking = [int(np.count_nonzero(~find_complete(table, rows))) for rows in files]
-    has_fitting_file = any(2 * own <= len(rows) for own, rows in zip(lacking, files, strict=True) if len(rows))
-    if model is None and any(lacking) and not has_fitting_file:
+    files = [RowCounts(table, model) for _ in sites.files]
+    for counts, source in zip(files, sites.sources, strict=True):
+        for rows in stream_rows(source, table):
+            counts.add(rows)
+    total, complete = sum(each.rows for each in files), sum(each.complete for each in files)
+    has_fitting_file = any(2 * each.complete >= each.rows > 0 for each in files)
+    if model is None and complete < total and not has_fitting_file:
         expected = "a risk from 0 to 1" if table.classes else "a predicted value"
         raise TaskError(
-            f"{sum(lacking)} of {sum(map(len, files))} rows lack {expected}: a value is missing, or the predictions "
+            f"{total - complete} of {total} rows lack {expected}: a value is missing, or the predictions "
             "are on another scale. Divide percentages by 100, and check the score's link"
         )
     remarks: dict[str, list[str]] = {}
-    for file, rows in zip(sites.files, files, strict=True):
-        for column, text in list_remarks(table, rows, model):
+    for file, counts in zip(sites.files, files, strict=True):
+        for column, text in counts.list_remarks():
             remarks.setdefault(column, []).append(f"in {file} {text}")
     return {column: "; ".join(texts) for column, texts in remarks.items()}

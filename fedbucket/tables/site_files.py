@@ -1,0 +1,63 @@
+"""Write one site's share of a large table, block by block."""
+
+import io
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import csv, parquet
+
+_GROUPS_PER_PART = 64  # a Parquet writer keeps the metadata of all its row groups in memory
+
+
+class CsvFile:
+    """A text file that receives Arrow tables of strings."""
+
+    def __init__(self, path: Path, separator: str) -> None:
+        self._path, self._separator = path, separator
+
+    def append(self, rows: Any) -> None:
+        """Write more rows."""
+        try:
+            content = self._format(rows, "none")  # such a file is smaller, and read faster
+        except pa.ArrowInvalid:
+            content = self._format(rows, "needed")
+        self._path.touch(0o600)
+        with self._path.open("ab") as file:
+            file.write(content)
+
+    def close(self) -> None:
+        """Do nothing: the file is open only while it is written."""
+
+    def _format(self, rows: Any, quoting: str) -> bytes:
+        content = io.BytesIO()
+        options = csv.WriteOptions(
+            include_header=not self._path.exists(), delimiter=self._separator, quoting_style=quoting
+        )
+        csv.write_csv(rows, content, options)
+        return content.getvalue()
+
+
+class ParquetFolder:
+    """A folder of Parquet files that receives Arrow tables. Their types may differ, as those of shards do."""
+
+    def __init__(self, path: Path) -> None:
+        path.mkdir(0o700)
+        self._path, self._parts, self._groups = path, 0, 0
+        self._writer: Any = None
+
+    def append(self, rows: Any) -> None:
+        """Write more rows."""
+        if self._writer is None or self._groups == _GROUPS_PER_PART or self._writer.schema != rows.schema:
+            self.close()
+            part = self._path / f"part-{self._parts:06}.parquet"
+            part.touch(0o600)
+            self._writer, self._groups = parquet.ParquetWriter(part, rows.schema), 0
+            self._parts += 1
+        self._writer.write_table(rows)
+        self._groups += 1
+
+    def close(self) -> None:
+        """Complete the last file."""
+        if self._writer is not None:
+            self._writer.close()
