@@ -79,15 +79,23 @@ nav:
           - docs/how-to/operate.md
       - Everyone:
           - docs/how-to/troubleshoot.md
-          - docs/reference/cli.md
-          - docs/reference/settings.md
-          - docs/reference/api.md
-          - docs/reference/glossary.md
+  - Reference:
+      - docs/reference/cli.md
+      - docs/reference/settings.md
+      - docs/reference/api.md
+      - docs/reference/table-studies.md
+      - docs/reference/files.md
+      - docs/reference/prediction.md
+      - docs/reference/tasks.md
+      - docs/reference/consent.md
+      - docs/reference/operations.md
+      - docs/reference/glossary.md
   - Specification:
       - docs/specification/architecture.md
       - docs/specification/format.md
       - docs/specification/privacy-proofs.md
       - docs/specification/threat-model.md
+      - docs/specification/vulnerabilities.md
       - docs/specification/table-models.md
       - docs/specification/statistical-methods.md
       - docs/specification/reading-tables.md

@@ -9,6 +9,7 @@ import json
 import logging
 import os
 import re
+import shlex
 import subprocess
 import sys
 import tomllib
@@ -18,6 +19,7 @@ from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 from urllib.parse import unquote
 
+import click
 import numpy as np
 import pytest
 from pydantic_core import PydanticUndefined
@@ -28,6 +30,7 @@ from fedbucket.client import attempts, consent
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger import chain
 from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.commands import main
 from fedbucket.exchange import keys, records
 from fedbucket.exchange.documents import Document, sha256
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, ParentSettings
@@ -169,6 +172,19 @@ def shorten_examples(copy: Path) -> None:
 )
 def test_a_long_command_runs_in_full(command: str, copy: Path) -> None:
     assert failure(("sh", command), copy) is None
+
+
+def test_the_commands_that_are_shown_with_their_output_exist() -> None:
+    text = "\n".join(path.read_text(encoding="utf-8") for path in DOCUMENTS)
+    lines = re.findall(r"^\$ fedbucket (\w.*)$", text, re.MULTILINE)
+    assert lines
+    for line in lines:
+        command, words = main, shlex.split(line, comments=True)
+        while isinstance(command, click.Group):
+            command = command.get_command(click.Context(command), words.pop(0))
+        assert command is not None, line
+        options = set(re.findall(r"--[\w-]+", command.get_help(click.Context(command))))
+        assert {word for word in words if word.startswith("--")} <= options, line
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=named)
