@@ -21,12 +21,12 @@ import numpy as np
 _PEERS = {"new": "read_csv", "check": "read_csv", "client": "read_csv", "study": "scikit-learn"}
 
 
-def write_table(path: Path, rows: int) -> None:
+def write_table(path: Path, rows: int, seed: int = 0) -> None:
     """Write the table, in which one value in fifty of every fourth number is missing."""
     import pyarrow as pa
     from pyarrow import csv
 
-    random = np.random.default_rng(0)
+    random = np.random.default_rng(seed)
     numbers = random.normal(50, 10, (rows, 24)).round(2)
     outcome = numbers[:, :4].sum(axis=1) + random.normal(0, 20, rows) > 200
     numbers[:, ::4][random.random((rows, 6)) < 0.02] = np.nan

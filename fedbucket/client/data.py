@@ -30,9 +30,13 @@ _BLOCK = 2**24  # bytes per request: a compromise between the number of requests
 
 
 def client_source(folder: Path, settings: ClientSettings, cache: Path | None) -> str:
-    """Return the `data_source` of a client, with its `[file]` declaration if it has one."""
+    """Return the `data_source` of a client, with its `[file]` declaration and its scratch folder."""
     source = data_source(folder, settings.data, cache, settings.identity)
-    return Source.of(source, settings.file) if settings.file else source
+    if not settings.file and not settings.scratch:
+        return source
+    declared = Source.of(source, settings.file)
+    declared.scratch = Path(settings.scratch) if settings.scratch else None
+    return declared
 
 
 def data_source(folder: Path, data: str, cache: Path | None, identities: Sequence[Identity] = ()) -> str:

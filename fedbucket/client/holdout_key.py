@@ -11,7 +11,7 @@ from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.private_state import open_state
 from fedbucket.client.studies.budgets import dataset_for
 from fedbucket.exchange import keys
-from fedbucket.exchange.errors import FedbucketError
+from fedbucket.exchange.errors import FedbucketError, LedgerError
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
 from fedbucket.exchange.stores import Store
 
@@ -35,8 +35,29 @@ def derive_holdout_key(settings: FederationSettings, client: ClientSettings, sta
     Raises:
         LedgerError: the client's own ledger is missing or damaged.
     """
+    if settings.table is None or settings.table.holdout != "secret":
+        return public_holdout_key(client.id, settings.train.seed)
+    return _derive_key(settings, client, state)
+
+
+def derive_partition_key(
+    settings: FederationSettings, client: ClientSettings, state: Store | None, given: bytes | None
+) -> bytes:
+    """Return the key that assigns rows to blocks. Under privacy it is secret, also if no row is held out.
+
+    Args:
+        given: the hold-out key of a trial or a check.
+    """
+    try:
+        key = given or _derive_key(settings, client, state)
+    except LedgerError:  # without a ledger, nothing is released
+        key = public_holdout_key(client.id, settings.train.seed)
+    return hmac.digest(key, b"fedbucket partition", "sha256")
+
+
+def _derive_key(settings: FederationSettings, client: ClientSettings, state: Store | None) -> bytes:
     guarantee, public = settings.guarantee, public_holdout_key(client.id, settings.train.seed)
-    if guarantee is None or settings.table is None or settings.table.holdout != "secret":
+    if guarantee is None:
         return public
     if state is None:
         if client.state is None:

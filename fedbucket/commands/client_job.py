@@ -3,24 +3,25 @@
 import logging
 import os
 import signal
-import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from pathlib import Path
 
 import click
 
-from fedbucket.commands.terminal import heed_sigterm
+from fedbucket.commands.terminal import heed_sigterm, plain_errors
 from fedbucket.deployment.client_side import job
 from fedbucket.deployment.job_polling import JobPolling
 from fedbucket.deployment.torchrun import Launch, find_launch, join_ranks, serve_rank_zero
 from fedbucket.exchange.endings import PAUSED
-from fedbucket.exchange.errors import FedbucketError, TrainingPaused
+from fedbucket.exchange.errors import FedbucketError, SettingsError, TrainingPaused
 from fedbucket.exchange.settings import client_from_environment
 from fedbucket.exchange.triggers import logs
 from fedbucket.exchange.triggers.dispatch import on_timer
 from fedbucket.learners.ranks import Ranks
+from fedbucket.tables.blocks.scratch import scratch_root, temporary_folder
 
 log = logging.getLogger(__name__)
 
@@ -54,8 +55,8 @@ def _run_rank(launch: Launch) -> None:
             # torchrun signals all ranks at once, and rank 0 needs the others until its next checkpoint.
             for number in (signal.SIGTERM, signal.SIGINT):
                 signal.signal(number, lambda *_: None)
-            with tempfile.TemporaryDirectory() as data:
-                serve_rank_zero(group, launch, settings, Path.cwd(), Path(data))
+            with _open_downloads() as data:
+                serve_rank_zero(group, launch, settings, Path.cwd(), data)
             return
     except FedbucketError as error:
         fields = {"outcome": "failed"}
@@ -70,9 +71,22 @@ def _run_rank(launch: Launch) -> None:
 
 def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = None) -> None:
     polling = JobPolling(os.environ, time.monotonic, time.sleep)
-    with tempfile.TemporaryDirectory() as data:
-        side = cache(partial(job, os.environ, Path.cwd(), Path(data), is_shutting_down, polling.observe, ranks))
+    with _open_downloads() as data:
+        side = cache(partial(job, os.environ, Path.cwd(), data, is_shutting_down, polling.observe, ranks))
         try:
             polling.run(partial(on_timer, side), is_shutting_down)
         except TrainingPaused:
             raise SystemExit(PAUSED) from None
+
+
+@contextmanager
+def _open_downloads() -> Iterator[Path]:
+    """Yield a folder for data from buckets, on the disk that has the blocks."""
+    try:
+        configured = client_from_environment(os.environ).scratch
+    except SettingsError:  # the first poll reports it, in the format of the logs
+        configured = None
+    with ExitStack() as stack:
+        with plain_errors():
+            folder = stack.enter_context(temporary_folder(scratch_root(configured)))
+        yield folder

@@ -3,7 +3,6 @@
 import logging
 import os
 import signal
-import tempfile
 import time
 from contextlib import nullcontext
 from dataclasses import replace
@@ -20,6 +19,7 @@ from fedbucket.commands.console import PORT, run_beside
 from fedbucket.commands.polling import EVERY
 from fedbucket.commands.terminal import FILE, UNTIL, heed_sigterm, plain_errors
 from fedbucket.deployment.client_side import deployed, member_of
+from fedbucket.deployment.table_copies import delete_unused_blocks
 from fedbucket.exchange import keys
 from fedbucket.exchange.endings import FAILED
 from fedbucket.exchange.errors import FedbucketError, SettingsError
@@ -33,6 +33,7 @@ from fedbucket.operations.client_loop import Participation
 from fedbucket.operations.final_model import save_final_model
 from fedbucket.operations.health import Health, HealthFolder, Pauses, Problem, list_watched_files
 from fedbucket.operations.polling import SHORTEST_PAUSE, Pacing, WatchedFile
+from fedbucket.tables.blocks.scratch import scratch_root, temporary_folder
 
 log = logging.getLogger(__name__)
 
@@ -84,8 +85,9 @@ def command(
     beside = run_beside(client, console_port, console_origin) if console else nullcontext()
     with plain_errors():
         try:
-            with _open_health(client).mark_running(), beside, tempfile.TemporaryDirectory() as data:
-                status = _participate(client, Path(data), once, every, out or client.resolve().parent / "models", until)
+            downloads = temporary_folder(scratch_root(read_client(client).scratch))
+            with _open_health(client).mark_running(), beside, downloads as data:
+                status = _participate(client, data, once, every, out or client.resolve().parent / "models", until)
         except _Terminated:
             click.echo("terminated; rerun the command to resume", err=True)
             raise SystemExit(_TERMINATED) from None
@@ -135,14 +137,17 @@ def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: P
 
     participation, pauses = participate(own), Pauses(_open_health(client), list_watched_files(settings, folder))
     if not settings.consortium:
+        delete_unused_blocks(own, None)
         return _run_stand_alone(participation, pauses, watched, once, every)
     from fedbucket.consortium.member_loop import MemberLoop  # needs the extra "secure"
 
-    loop = MemberLoop(member_of(own, folder, str(client), data), participate)
+    member = member_of(own, folder, str(client), data)
+    loop = MemberLoop(member, participate)
     pacing = Pacing(every)
     while not watched.has_changed():
         loop.send_heartbeats()  # before a stand-alone federation reads data
         stand_alone, status = participation.once(), loop.poll()
+        delete_unused_blocks(own, member)
         problems, ended = [*participation.problems, *loop.problems], loop.status_of(study) if study else None
         if once or ended is not None:
             pauses.report(problems)

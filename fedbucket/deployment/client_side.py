@@ -72,12 +72,13 @@ def deployed(
     opened = cache(lambda url: open_store(url, settings.identity))
     pace = pace_of_function if is_function else pace_of_machine
     state = open_state(settings.state, settings.identity)
+    access = SiteAccess(settings, folder, data, is_deployed=True, state=state, ranks=ranks, is_function=is_function)
     return Client(
         settings=settings,
         open_parent=lambda agreement: opened(parent_url(agreement, source)),
         inbox=opened(settings.inbox) if settings.inbox is not None else None,
         state=state,
-        learn=SiteUpdates(SiteAccess(settings, folder, data, is_deployed=True, state=state, ranks=ranks)),
+        learn=SiteUpdates(access),
         normals=system_normals,
         time_limit=settings.time_limit,
         pace=pace(time.monotonic, settings.time_limit),
@@ -94,6 +95,7 @@ def member_of(client: Client, folder: Path, source: str, data: Path | None = Non
         raise SettingsError(source, [f"{missing}: is missing: a member of a consortium needs a bucket for it"])
     if len({url.rstrip("/") for url in (settings.state or "", settings.approvals, settings.masking_keys)}) < 3:
         raise SettingsError(source, ["state, approvals and masking_keys: expected three different buckets"])
+    is_function = isinstance(client.learn, SiteUpdates) and client.learn.is_function
     return Member(
         client=client,
         approvals=open_store(settings.approvals, settings.identity),
@@ -105,7 +107,7 @@ def member_of(client: Client, folder: Path, source: str, data: Path | None = Non
         has_encoders=has_encoder_libraries(),
         is_array_task=lambda task: not task_needs_torch(folder / task),
         load_encoder=partial(load_encoder, SiteAccess(settings, folder)),
-        check_header=partial(check_header, settings, folder, data),
+        check_header=partial(check_header, settings, folder, data, is_function=is_function),
     )
 
 

@@ -1,21 +1,28 @@
-"""The check of a member's table before it answers "ready". The parent sees the outcome, so no row is parsed."""
+"""The check of a member's table before it answers "ready". The parent sees the outcome, so no cell is parsed."""
 
 import os
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from fedbucket.client.blocks import choose_engine
 from fedbucket.client.bucket_images import DigestCache, locate_images
 from fedbucket.client.data import client_source
 from fedbucket.client.table_choice import select_table
-from fedbucket.exchange.errors import NotFound, TaskError
+from fedbucket.exchange.errors import ClusterError, LimitExceeded, NotFound, TaskError
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table
+from fedbucket.learners.sums.scale import find_block_obstacle, judge_size
+from fedbucket.tables.blocks.plan import RowPlan
+from fedbucket.tables.blocks.scratch import require_space, scratch_root, temporary_folder
+from fedbucket.tables.blocks.size import count_rows, is_large
 from fedbucket.tables.image_folders import find_manifest
 from fedbucket.tables.reading import describe_missing, read_column_names
 from fedbucket.tables.sources import require_header
 
 
-def check_header(client: ClientSettings, folder: Path, cache: Path | None, settings: FederationSettings) -> None:
-    """Raise TaskError unless the study's table exists and has the agreed columns.
+def check_header(
+    client: ClientSettings, folder: Path, cache: Path | None, settings: FederationSettings, is_function: bool = False
+) -> None:
+    """Raise TaskError unless the study's table exists, has the agreed columns, and is within the limits of size.
 
     Args:
         cache: where a table from a bucket stays for the rounds; None deletes the copy at once.
@@ -25,7 +32,9 @@ def check_header(client: ClientSettings, folder: Path, cache: Path | None, setti
     own = select_table(client, settings)
     try:
         with TemporaryDirectory() as scratch:
-            _check_table(own, folder, cache or Path(scratch), settings, settings.table)
+            _check_table(own, folder, cache or Path(scratch), settings, settings.table, is_function)
+    except (LimitExceeded, ClusterError) as error:
+        raise TaskError(f"{own.id} is not ready for {settings.name}, and was not charged: {error}") from error
     except (NotFound, TaskError) as error:
         raise TaskError(
             f"{own.id} is not ready for {settings.name}, because it cannot use its table {own.data}: {error}. It was "
@@ -33,7 +42,9 @@ def check_header(client: ClientSettings, folder: Path, cache: Path | None, setti
         ) from error
 
 
-def _check_table(own: ClientSettings, folder: Path, cache: Path, settings: FederationSettings, table: Table) -> None:
+def _check_table(
+    own: ClientSettings, folder: Path, cache: Path, settings: FederationSettings, table: Table, is_function: bool
+) -> None:
     if table.encoder is not None and table.encoder.reads == "image":
         source = locate_images(folder, own, cache, DigestCache(None, settings.name), lambda *_: None)
         if Path(source).is_dir() and find_manifest(Path(source)) is None:
@@ -45,8 +56,20 @@ def _check_table(own: ClientSettings, folder: Path, cache: Path, settings: Feder
         return  # the task may interpret any text
     if table.version != 1:
         require_header(source, table.read_columns)
+        if settings.uses_sums:
+            _check_size(source, own, folder, settings, table, is_function)
         return
     names = read_column_names(Path(source))
     missing = [name for name in table.read_columns if name not in names]
     if missing:
         raise TaskError(describe_missing(missing, names))
+
+
+def _check_size(
+    source: str, own: ClientSettings, folder: Path, settings: FederationSettings, table: Table, is_function: bool
+) -> None:
+    judge_size(source, settings, own, is_function)
+    if find_block_obstacle(settings, own, is_function) is None and is_large(source, len(table.read_columns)):
+        choose_engine(own, folder)
+        with temporary_folder(root := scratch_root(own.scratch)):
+            require_space(root, RowPlan(table).disk_per_row * count_rows(source))

@@ -83,6 +83,15 @@ class SiteUpdates:
             self._sites = {}  # the task's file may be fixed before the next attempt
             raise
 
+    @property
+    def is_function(self) -> bool:
+        """Whether the client runs in a cloud function."""
+        return self._access.is_function
+
+    def close_study(self, name: str) -> None:
+        """Free the rows of a study."""
+        self._sites = {key: site for key, site in self._sites.items() if site.settings.name != name}
+
     def close_sites(self, data: str) -> None:
         """Free the rows that were read from `data`."""
         self._sites = {key: site for key, site in self._sites.items() if site.access.client.data != data}

@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedbucket.client.blocks import ClientBlocks, close_clusters
 from fedbucket.client.context import Client
 from fedbucket.client.data import list_copies
 from fedbucket.client.table_choice import select_table
@@ -25,6 +26,7 @@ log = logging.getLogger(__name__)
 def delete_unused_copies(client: Client, member: "Member | None", cache: Path) -> None:
     """Delete the unused copies in `cache`, and their parsed rows. A failure is logged, and holds up no round."""
     settings = client.settings
+    delete_unused_blocks(client, member)
     try:
         # Listed first, so that a copy which a concurrent call makes for a new study stays.
         copies = {
@@ -45,6 +47,31 @@ def delete_unused_copies(client: Client, member: "Member | None", cache: Path) -
                     shutil.rmtree(copy)
     except (FedbucketError, OSError) as error:
         log.warning("could not delete unused copies of tables; the next call tries again: %s", error)
+
+
+def delete_unused_blocks(client: Client, member: "Member | None") -> None:
+    """Delete the blocks of studies that have ended or were left, and those of crashed processes."""
+    blocks = ClientBlocks(client.settings)
+    for study in blocks.list_studies():
+        try:
+            if not _is_running(client, member, study):
+                if isinstance(client.learn, SiteUpdates):
+                    client.learn.close_study(study)
+                blocks.delete(study)
+                close_clusters()
+        except (FedbucketError, OSError) as error:
+            log.warning("%s: could not check or delete its blocks; the next call tries again: %s", study, error)
+
+
+def _is_running(client: Client, member: "Member | None", study: str) -> bool:
+    agreement = client.settings.agreement_on(study)
+    if agreement is not None:
+        return not exists(client.open_parent(agreement), str(keys.Finished(study)))
+    if member is None or client.settings.membership_of(keys.consortium_of(study)) is None:
+        return False
+    from fedbucket.client.studies.approvals import has_ended  # needs the extra "secure"
+
+    return not has_ended(member, study)
 
 
 def _list_tables_of_studies(member: "Member") -> Iterator[str]:

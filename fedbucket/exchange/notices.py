@@ -63,6 +63,7 @@ WarningCode = Literal[
     "doubtful-column",
     "unchecked-weights",
     "task-requirements",
+    "in-memory",
     "old-party",
     "silent-party",
     # Whether an answer is true.
@@ -81,6 +82,7 @@ WarningCode = Literal[
     "unfamiliar-inputs",
     "miscalibrated",
     "mean-intercept",
+    "sampled-baselines",
     "unfinished",
     "abnormal-ending",
     # Read from a summary that has only its text, or a later version's code.

@@ -47,6 +47,7 @@ class SiteAccess:
         is_table_judged: whether the caller has its own verdict on the table, so that `check` does not assess it again.
         holdout_key: of a trial or a check. None derives the study's own, as `derive_holdout_key` does.
         ranks: the other processes of a job under torchrun.
+        is_function: whether it runs in a cloud function, whose files count as memory.
     """
 
     client: ClientSettings
@@ -59,6 +60,7 @@ class SiteAccess:
     is_table_judged: bool = False
     holdout_key: bytes | None = None
     ranks: Ranks | None = None
+    is_function: bool = False
 
 
 class Site(ABC, Generic[Model]):
@@ -205,6 +207,19 @@ class Site(ABC, Generic[Model]):
         assert self.schema is not None, "see has_own_models"
         key, person = self._find_holdout_key(), self.access.client.person
         return read_training_rows(self.source, self.schema, key, person, with_held_out=with_held_out)
+
+    @property
+    def sampled_share(self) -> float:
+        """The share of the rows that the site's own models and personalisation use: below 1 for a large table."""
+        return 1.0
+
+    def share_to_pool(self, others: Sequence[Self]) -> float:
+        """Return the share of each site's rows that a model of this site and `others` is fitted on."""
+        return 1.0
+
+    def read_pooled_rows(self, others: Sequence[Self]) -> list[tuple[Columns, Indices]]:
+        """Return what `read_training_rows` does, for this site and `others`, at `share_to_pool`."""
+        return [site.read_training_rows() for site in (self, *others)]
 
     def _find_holdout_key(self) -> bytes:
         return b""

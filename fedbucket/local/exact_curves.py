@@ -30,9 +30,10 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
         )
         for name, client in federation.clients.items()
     )
-    by_site = {access.client.id: sum_kind_of(settings).open_site(access).rows(None) for access in accesses}
-    rows = join_columns(list(by_site.values()))
-    outputs = [model.at_site(site).predictor.outputs(own.values) for site, own in by_site.items() if len(own)]
+    sites = map(sum_kind_of(settings).open_site, accesses)
+    by_site = [site.predict_scored(model.at_site(site.id).predictor) for site in sites]
+    rows = join_columns([own for _, own in by_site])
+    outputs = [predicted for predicted, own in by_site if len(own)]
     if not outputs:
         return None
     # Of two classes, only the second is scored. More classes are pooled, each against the rest.

@@ -18,6 +18,7 @@ from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibratio
 from fedbucket.learners.kind import Functions
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import Site, SiteAccess
+from fedbucket.learners.sums.scale import warn_of_samples
 from fedbucket.local.common_test_set import open_test_source, refuse_unfit_test
 from fedbucket.local.own_baselines import OwnScores, score_own_models, score_pooled_boosting
 from fedbucket.results.scores import Scores, ScoresBySet
@@ -125,6 +126,12 @@ class LocalSites:
             return []
         by_site = {client: self._site(client).check_calibration(model) for client in self._roster}
         return warn_of_miscalibration(by_site, self.kind.calibration_remedy)
+
+    def sample_notices(self) -> list[Notice]:
+        """Return a warning if the baselines and personalised models have seen only a sample of large tables."""
+        first, *others = sites = [self._site(client) for client in self._roster]
+        shares = {site.id: site.sampled_share for site in sites}
+        return warn_of_samples(shares | {"the pooled models": first.share_to_pool(others)})
 
     def row_dependence(self, client: str) -> Notice | None:
         """Return how the task of `client` lets one row affect others."""

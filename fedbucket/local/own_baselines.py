@@ -36,7 +36,7 @@ def score_pooled_boosting(sites: Sequence[Site[Any]], test: str | None) -> dict[
     table = sites[0].schema
     if table is None or not all(site.has_own_models for site in sites):
         return {}
-    training = [site.read_training_rows() for site in sites]
+    training = sites[0].read_pooled_rows(sites[1:])
     try:
         models = fit_pooled_boosting(table, training, knows_site=True)
     except TooFewRows:

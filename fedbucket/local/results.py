@@ -86,6 +86,8 @@ def write_results(
         summary |= measure_gradients(pool, settings, finished.round) | {"near_constant": is_near_constant(summary)}
     site_notices = list_site_notices(settings, federation.local.rows_without_site, federation.local.sites_per_person)
     own_notices = (*federation.notices, *site_notices, *_check_tasks(federation, pool))
+    if compared.alone and settings.uses_sums:
+        own_notices += tuple(pool.call("sample_notices"))
     if own_notices:
         summary |= store_notices([*own_notices, *read_notices(summary)])
     if ending.learned and "evaluation" in summary:

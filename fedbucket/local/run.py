@@ -3,13 +3,15 @@
 import logging
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any, TextIO
 
+from fedbucket.client.blocks import ClientBlocks, close_clusters
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks, share_accountant_cache
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.exchange import keys
@@ -110,7 +112,7 @@ def run_federation(
     if settings.guarantee is not None and is_variant and not has_started and not charge_ledgers:
         progress.note("this run has its own privacy ledgers: the ε of all runs on the same data adds up")
     queue: Queue[ObjectCreated] = Queue(Chaos(chaos) if chaos is not None else None)
-    with lock_run(run), _create_executor(folder, run, tasks, own_process) as pool:
+    with lock_run(run), _deleting_blocks(folder, run), _create_executor(folder, run, tasks, own_process) as pool:
         if not exists(run.parent, str(keys.Finished(settings.name))):
             pool.prepare(partial(_precompute_epsilons, settings, folder.clients))
         initial_model = pool.call("first_model", init.resolve()) if init else None
@@ -119,6 +121,18 @@ def run_federation(
         for state in map(run.state, settings.roster):  # last, because the baselines use the embeddings
             remove_files(state, list_working_files(state, settings.name).get(settings.name, []))
         return run, summary
+
+
+@contextmanager
+def _deleting_blocks(folder: FederationFolder, run: RunFolder) -> Iterator[None]:
+    try:
+        yield
+    finally:
+        close_clusters()
+        for client in folder.clients.values():
+            blocks = ClientBlocks(client, run.data)
+            for study in blocks.list_studies():
+                blocks.delete(study)
 
 
 def _print_launch_notes(settings: FederationSettings, progress: Progress, has_started: bool, is_charged: bool) -> None:

@@ -4,11 +4,13 @@ import os
 import sys
 import time
 from functools import partial
+from multiprocessing.util import Finalize
 from typing import Any
 
 import numpy as np
 
 from fedbucket.client import rounds
+from fedbucket.client.blocks import close_clusters
 from fedbucket.client.checkpoints import Pace
 from fedbucket.client.privacy.accounting import share_accountant_cache
 from fedbucket.client.privacy.noise import system_normals
@@ -100,6 +102,7 @@ def initialize(federation: FederationFolder, run: RunFolder, environment: dict[s
     np.random.seed()  # otherwise the tasks of all workers, which are forks of one process, would draw the same numbers
     share_accountant_cache(run.accounting)
     log_beside_the_line()
+    Finalize(None, close_clusters, exitpriority=100)  # a worker runs no atexit handlers
     _worker = Worker(federation, run, LocalSites(federation, run))
     # Clients run in parallel already, and one thread gives the same order of additions on every machine.
     _worker.learner.kind.set_threads(1)

@@ -12,6 +12,7 @@ from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibration
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
+from fedbucket.learners.sums.scale import warn_of_samples
 from fedbucket.results.scores import ClientEvaluation
 
 
@@ -74,5 +75,5 @@ def evaluate_global_model(
         alone_boosting=site.score_predictor(own.boosting) if own else None,
         best_alone=site.score_predictor(own.better) if own else None,
         constant=site.score_constant(),
-        notices=tuple(notices),
+        notices=(*notices, *warn_of_samples({client.id: site.sampled_share})),
     )

@@ -9,6 +9,7 @@ from dataclasses import replace
 from fedbucket.aggregator.public_view import public_outcome
 from fedbucket.client.assignment import Assignment, Learn
 from fedbucket.client.attempts import has_failed, is_attempt_running
+from fedbucket.client.blocks import ClientBlocks
 from fedbucket.client.consent import agreed
 from fedbucket.client.ledger.holdout_rules import find_true_bound
 from fedbucket.client.ledger.ledger import Ledger, events_of
@@ -233,6 +234,7 @@ class Participation:
         self._newest[name] = newest
         if finished is not None:
             erase_working_files(self._client, name)
+            ClientBlocks(self.settings).delete(name)
             self._report_ending(parent, name, finished)
             if self._save_model is not None:
                 self._save_model(parent, finished, name)

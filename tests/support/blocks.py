@@ -3,6 +3,12 @@
 import numpy as np
 import pandas as pd
 
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.exchange.model_file import model_file
+from fedbucket.exchange.settings import Agreement, ClientSettings, validate
+from fedbucket.exchange.sums import SUM
+from fedbucket.learners.sums.plans import learner_of
 from fedbucket.tables import limits
 from fedbucket.tables.blocks.scratch import VARIABLE, scratch_root
 
@@ -40,3 +46,15 @@ def write_parts(folder, frame):
     for part in range(3):
         frame[part::3].to_parquet(folder / f"part-{part}.parquet", index=False)
     return folder
+
+
+def client_with(data, **more):
+    content = {"id": "a", "data": str(data), "agreement": [{"federation": "study", "task": "table"}]}
+    return validate(ClientSettings, content | more, "client.toml")
+
+
+def sum_round(learn, settings, round_=0, state=None):
+    """Return a client's sum before noise."""
+    model = model_file(settings, state or learner_of(settings).initial_state(), {})
+    agreement = Agreement(federation="study", task="table")
+    return learn(Assignment(agreement, settings, round_, model, None, NO_CHECKPOINTS)).difference[SUM]

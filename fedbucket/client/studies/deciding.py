@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 
+from fedbucket.client.blocks import ClientBlocks
 from fedbucket.client.ledger.ledger import Ledger, read_chains
 from fedbucket.client.studies.approvals import Approval, Revocation, check_approval, find_approval, has_ended
 from fedbucket.client.studies.bindings import BoundTable, describe_remedy, has_released, observe_table, record_table
@@ -87,6 +88,7 @@ def record_withdrawal(member: Member, federation: str, approver: str) -> None:
     with suppress(AlreadyExists):
         member.approvals.create(str(keys.Revocation(federation)), revocation.to_bytes())
     free_reservations(member)
+    ClientBlocks(member.client.settings).delete(federation)
 
 
 def _already_decided(member: Member, federation: str) -> ConsentRefused:

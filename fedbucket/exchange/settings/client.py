@@ -1,6 +1,7 @@
 """The private settings of one organisation: `client.toml`."""
 
 from collections import Counter
+from pathlib import PurePath
 from typing import Literal, Self
 
 from pydantic import Field, PrivateAttr, model_validator
@@ -8,6 +9,7 @@ from pydantic import Field, PrivateAttr, model_validator
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.guarantee import in_words
 from fedbucket.exchange.keys import consortium_of
+from fedbucket.exchange.settings.dask import DaskSettings
 from fedbucket.exchange.settings.fields import (
     ConsortiumName,
     Count,
@@ -147,6 +149,10 @@ class ClientSettings(Document):
     """How the site's table is written."""
     encoder: str | None = Field(None, exclude_if=absent_unless_used)
     """A folder, relative to the settings, or a bucket's prefix with the study's encoder, in place of the Hub."""
+    scratch: Text | None = Field(None, exclude_if=absent_unless_used)
+    """The absolute path of a folder for a large table's blocks. None selects $FEDBUCKET_SCRATCH, or else $TMPDIR."""
+    dask: DaskSettings | None = Field(None, exclude_if=absent_unless_used)
+    """The workers that sum these blocks. None sums them in the client."""
     agreement: tuple[Agreement, ...] = ()
     consortium: tuple[Membership, ...] = Field((), exclude_if=lambda memberships: not memberships)
     approvals: StoreUrl | None = Field(None, exclude_if=absent_unless_used)
@@ -157,6 +163,12 @@ class ClientSettings(Document):
     """The identities with which the client's functions access a parent bucket in another cloud."""
 
     _table_name: str = PrivateAttr(DEFAULT_TABLE)
+
+    @model_validator(mode="after")
+    def _check_scratch(self) -> Self:
+        if self.scratch is not None and not PurePath(self.scratch).is_absolute():
+            raise ValueError(f"scratch: expected the absolute path of a folder, got {self.scratch!r}")
+        return self
 
     @model_validator(mode="after")
     def _check_tables(self) -> Self:

@@ -51,6 +51,8 @@ class AdditiveLearner(SumLearner):
         SettingsError: the table has too many columns and levels.
     """
 
+    adds_up = True
+
     def __init__(self, study: Study, evaluation: EvaluationRounds | None = None) -> None:
         super().__init__(study)
         refuse_too_wide(study.table)

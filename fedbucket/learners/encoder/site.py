@@ -1,7 +1,7 @@
 """A site that embeds its images or texts, and sums over the embeddings."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cached_property
 from importlib.util import find_spec
@@ -23,7 +23,8 @@ from fedbucket.learners.encoder.scripts import warn_of_script
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.site import SumSite
-from fedbucket.learners.sums.table_sums import TableSums
+from fedbucket.learners.sums.table_sums import SiteFacts, TableSums
+from fedbucket.tables.blocks.table import MemoryRows
 from fedbucket.tables.columns import Columns, Split, join_columns
 from fedbucket.tables.contents import folder_of
 from fedbucket.tables.encoding import Splitter
@@ -41,8 +42,8 @@ class _EmbeddedSums(TableSums):
         super().__init__(access.client, access.folder, access.cache, access.state, access.holdout_key, find_source)
         self._embed = embed
 
-    def read(self, settings: FederationSettings) -> Split:
-        return self._embed()
+    def read(self, settings: FederationSettings) -> SiteFacts:
+        return SiteFacts(settings, MemoryRows(self._embed()))
 
 
 class EncoderSite(SumSite):
@@ -103,16 +104,15 @@ class EncoderSite(SumSite):
             return [f"the rounds cannot run on this machine: {error}"]
         return []
 
-    def rows(self, test: str | None) -> Columns:
-        if test is None:
-            return embedded_rows(self.table, self.split.held_out)
-        if test not in self._test_sets:
-            self._test_sets[test] = embedded_rows(self.table, self._embed(self._read_test_set(test), test))
-        return self._test_sets[test]
+    def list_scored_rows(self, test: str | None) -> Iterator[Columns]:
+        if test is not None and test not in self._test_sets:
+            (rows,) = super().list_scored_rows(test)
+            self._test_sets[test] = embedded_rows(self.table, self._embed(rows, test))
+        yield embedded_rows(self.table, self.split.held_out) if test is None else self._test_sets[test]
 
-    def _read_summed_rows(self) -> Columns:
+    def _list_summed_rows(self) -> Iterator[Columns]:
         rows = self._read_split().training
-        return rows.take(np.array([cell not in self._unreadable for cell in rows.values[self._encoder.column]], bool))
+        yield rows.take(np.array([cell not in self._unreadable for cell in rows.values[self._encoder.column]], bool))
 
     @cached_property
     def _unreadable(self) -> dict[str, str]:
@@ -125,7 +125,7 @@ class EncoderSite(SumSite):
         folder = Path(source)
         if self._encoder.reads == "image" and folder.is_dir() and not (has_images(folder) or find_manifest(folder)):
             return _no_rows(self.table)
-        return self._table_rows.read_located(source, self.settings)
+        return self._table_rows.read_located(source, self.settings).rows.sample()
 
     def _embed_split(self) -> Split:
         """Return the embedded rows. One without an embedding is not held out, so that the flow of rows counts it.

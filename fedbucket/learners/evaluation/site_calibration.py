@@ -1,7 +1,7 @@
 """Whether a model's mean prediction is clearly wrong at one site. It reads exact rows, so it stays at that site."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -39,13 +39,20 @@ class Miscalibration(NamedTuple):
 
 def find_miscalibration(table: Table, outputs: Floats, rows: Columns) -> Miscalibration | None:
     """Return the clearest gap between predictions and outcomes that is both large and statistically significant."""
-    targets, weights, units = rows.values[table.target], rows.weights, float(rows.weights.sum())
+    return find_miscalibration_in_parts(table, [(outputs, rows)] if len(rows) else [])
+
+
+def find_miscalibration_in_parts(table: Table, parts: Iterable[tuple[Floats, Columns]]) -> Miscalibration | None:
+    """Return the same for outputs and rows that come in parts, none of which is empty."""
+    if not table.classes:
+        return _check_mean((outputs[:, 0], rows.values[table.target], rows.weights) for outputs, rows in parts)
+    sums = np.zeros((2, len(table.classes)))
+    for outputs, rows in parts:
+        sums += [rows.weights @ outputs, np.bincount(rows.values[table.target], rows.weights, len(table.classes))]
+    units = float(sums[1].sum())
     if units < _FEWEST_ROWS:
         return None
-    predicted = weights @ outputs / units
-    if not table.classes:
-        return _check_mean(outputs[:, 0], targets, weights)
-    observed = np.bincount(targets, weights, len(table.classes)) / units
+    predicted, observed = sums / units
     # The arcsine of a share's root has the variance 1/4n, also for a rare class.
     angles = np.arcsin(np.sqrt((units * np.array([predicted, observed]) + 3 / 8) / (units + 3 / 4)))
     is_large = 2 * np.abs(np.log(np.tan(angles[0]) / np.tan(angles[1]))) > math.log(_RATIO)
@@ -56,11 +63,25 @@ def find_miscalibration(table: Table, outputs: Floats, rows: Columns) -> Miscali
     return Miscalibration(table.classes[index], float(predicted[index]), float(observed[index]))
 
 
-def _check_mean(values: Floats, targets: Floats, weights: Floats) -> Miscalibration | None:
-    predicted, observed = (float(np.average(each, weights=weights)) for each in (values, targets))
-    gap, error = abs(predicted - observed), np.std(values - targets) / math.sqrt(weights.sum())
-    is_far_amount = targets.min() >= 0 and not observed / _RATIO <= predicted <= observed * _RATIO  # such as costs
-    is_large = is_far_amount or gap > _DEVIATIONS * np.std(targets)
+def _pool_deviations(parts: list[tuple[int, float, float]]) -> float:
+    """Return the standard deviation of all values, from each part's size, mean and variance."""
+    sizes, means, variances = np.array(parts).T
+    return math.sqrt(np.average(variances + (means - np.average(means, weights=sizes)) ** 2, weights=sizes))
+
+
+def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibration | None:
+    units, sums, lowest, of_errors, of_targets = 0.0, np.zeros(2), math.inf, [], []
+    for values, targets, weights in parts:
+        units, lowest, errors = units + weights.sum(), min(lowest, targets.min()), values - targets
+        sums += [weights @ values, weights @ targets]
+        of_errors.append((len(errors), float(errors.mean()), float(errors.var())))
+        of_targets.append((len(targets), float(targets.mean()), float(targets.var())))
+    if units < _FEWEST_ROWS:
+        return None
+    predicted, observed = (sums / units).tolist()
+    gap, error = abs(predicted - observed), _pool_deviations(of_errors) / math.sqrt(units)
+    is_far_amount = lowest >= 0 and not observed / _RATIO <= predicted <= observed * _RATIO  # such as costs
+    is_large = is_far_amount or gap > _DEVIATIONS * _pool_deviations(of_targets)
     return Miscalibration(None, predicted, observed) if is_large and gap > _SIGNIFICANT * error else None
 
 

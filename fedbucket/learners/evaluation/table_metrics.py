@@ -1,5 +1,6 @@
 """Exact metrics of a table model on rows that are at hand."""
 
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -60,14 +61,15 @@ def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
     return Scores(rows=rows, metrics=measure(outputs, targets), partial=partial)
 
 
-def score_constant(table: Table, trained: Columns, rows: Columns) -> ConstantScores:
+def score_constant(table: Table, trained: Iterable[Columns], rows: Columns) -> ConstantScores:
     """Return the scores on `rows` of predicting the class frequencies or the mean of `trained` for every row."""
-    known = trained.values[table.target]
+    known = (part.values[table.target] for part in trained)
     if table.classes:
-        counts = np.bincount(known, minlength=len(table.classes)) + 0.5
+        counts = np.sum([np.bincount(part, minlength=len(table.classes)) for part in known], axis=0) + 0.5
         constant = counts / counts.sum()
     else:
-        constant = np.array([known.mean() if len(known) else 0.0])
+        total, size = np.sum([(part.sum(), len(part)) for part in known], axis=0)
+        constant = np.array([total / max(size, 1)])
     found = score_outputs(np.tile(constant, (len(rows), 1)), rows.values[table.target])
     return ConstantScores(**dict(found), answer="majority class" if table.classes else "mean")
 

@@ -58,6 +58,8 @@ def noise_in_cases(study: Study) -> float:
 class ClippedLearner(SumLearner):
     """Fits a generalised linear model, or proportional hazards that are constant between the times of the grid."""
 
+    adds_up = True
+
     def __init__(self, study: Study) -> None:
         super().__init__(study)
         self._table, self._design = study.table, Design(study.table)

@@ -16,6 +16,8 @@ from fedbucket.tables.encoding import Floats
 class CurveLearner(SumLearner):
     """Estimates survival curves alone, with or without privacy."""
 
+    adds_up = True
+
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         return (SumRound("curves", LifeTable(self.study.table).size, 1.0),)

@@ -25,6 +25,9 @@ from fedbucket.learners.sums.wide_sums import DIGITS, narrow, widen
 from fedbucket.tables.columns import Columns, Split
 from fedbucket.tables.encoding import Floats
 
+OUTCOME_VARIES = "\0varies"
+"""A column that marks a block of a site whose outcomes differ, even if those in the block do not."""
+
 _COUNTS = 5  # in front of a fitting round's sum: those of `model.counts`, and the log-likelihood
 _GOODNESS = 3  # at the end of that sum, from version 2 on: `model.goodness`
 _CONVERGED = 1e-6  # largest standardised step; the error that remains is about its square
@@ -53,9 +56,12 @@ class _LastStep(NamedTuple):
 class ExactLearner(SumLearner):
     """Fits a generalised linear model, or a Cox model stratified by site."""
 
+    needs_all_rows = "the risk sets of an exact Cox model do not add up over blocks, unlike a private survival model"
+
     def __init__(self, study: Study) -> None:
         super().__init__(study)
         self._table, self._design = study.table, Design(study.table)
+        self.adds_up = study.table.survival is None
         self._terms = len(self._design.terms)
         self._free = slice(1 if study.table.survival else 0, self._terms)  # Cox's model has no intercept
         self._standardised = list(self._design.numbers)
@@ -81,6 +87,9 @@ class ExactLearner(SumLearner):
 
     def row_sum(self, round_: int, state: State, split: Split) -> Floats:
         return widen(self.sum_rows(round_, self.sanitize(state), split.training))
+
+    def finish_sum(self, round_: int, total: Floats) -> Floats:
+        return widen(narrow(total))  # added digits exceed their 30 bits
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
         state = self.sanitize(state)
@@ -164,7 +173,7 @@ class ExactLearner(SumLearner):
             return [rows]
         has_own_intercept = SITE in rows.values and self._table.family != "gaussian"
         is_constant = not responses.any() or (self._table.family == "binomial" and responses.all())
-        if has_own_intercept and is_constant:
+        if has_own_intercept and is_constant and OUTCOME_VARIES not in rows.values:
             return []
         return rows.chunks()
 

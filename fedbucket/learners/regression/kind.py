@@ -1,7 +1,10 @@
 """Generalised linear models and survival models as a kind of model."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar
+
+import numpy as np
 
 from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.exchange.settings import Category, Table
@@ -9,6 +12,8 @@ from fedbucket.exchange.stores import Store
 from fedbucket.exchange.sums import State
 from fedbucket.learners.kind import Description
 from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.exact import OUTCOME_VARIES
+from fedbucket.learners.regression.families import response_of
 from fedbucket.learners.regression.forecast import forecast_regression
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.model import RegressionModel
@@ -27,6 +32,7 @@ from fedbucket.results.intervals import Estimate
 from fedbucket.results.privacy import NOISED_SITE_DISCLOSURE
 from fedbucket.results.study import StudyResult
 from fedbucket.tables.columns import Columns
+from fedbucket.tables.encoding import Floats
 
 if TYPE_CHECKING:
     from fedbucket.learners.sums.site import SumSite
@@ -90,6 +96,19 @@ class RegressionKind(SumKind):
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:
         return Design(self.table).at_site(rows, client)
+
+    def summarize_block(self, rows: Columns) -> Floats:
+        """Return how many complete rows have a response of 0, and how many another, if exact site effects need that."""
+        design = Design(self.table)
+        if self.settings.guarantee or not design.sites or self.table.family not in ("binomial", "poisson"):
+            return np.zeros(0)
+        responses = response_of(design, {}, design.complete_rows(rows).values)
+        return np.bincount(responses != 0, minlength=2).astype(np.float64)
+
+    def mark_block(self, rows: Columns, summary: Floats) -> Columns:
+        if not len(summary) or not summary.all():
+            return rows
+        return replace(rows, values={**rows.values, OUTCOME_VARIES: np.ones(len(rows), np.bool_)})
 
     def find_problem(self, store: Store, round_: int) -> str | None:
         return self.read_model(store, round_).problem if round_ else None

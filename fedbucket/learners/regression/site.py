@@ -1,6 +1,7 @@
 """A site of a regression. It scores complete rows only, and a survival model by its concordance."""
 
 import math
+from collections.abc import Iterator
 from dataclasses import replace
 
 from fedbucket.exchange.notices import Notice
@@ -14,29 +15,29 @@ from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.sums.site import SumSite
 from fedbucket.models.table_model import Predictor
 from fedbucket.results.scores import Scores
-from fedbucket.tables.exclusions import warn_of_dependence
+from fedbucket.tables.columns import Columns
 
 
 class RegressionSite(SumSite):
     """A regression holds out no rows, so only a test set, or the rows of its own fit, can be scored."""
 
     def list_input_warnings(self) -> list[Notice]:
-        biased = warn_of_dependence(self.table, self.split.training, self._read_summed_rows())
-        return [*biased, *self._warn_of_logarithms(), *self._warn_of_event_rate()]
+        return [*self._warn_of_dependence(), *self._warn_of_logarithms(), *self._warn_of_event_rate()]
 
     def _warn_of_logarithms(self) -> list[Notice]:
-        design, rows = Design(self.table), self.split.training
+        design, rows = Design(self.table), self.table_rows
         notices = []
         for term in sorted(design.inputs.keys() - self.table.columns.keys()):
-            lost = int((design.values_of(design.source(term), rows.values) <= 0).sum())
+            arguments = (design.values_of(design.source(term), part.training.values) for part in rows.parts())
+            lost = sum(int((each <= 0).sum()) for each in arguments)
             if lost:
                 doubt = f"The term {term!r} leaves out the rows with 0 or less, which can bias the estimates."
-                notices.append(Notice("data-doubt", doubt, f"That is {lost:,} of {len(rows):,} rows here."))
+                notices.append(Notice("data-doubt", doubt, f"That is {lost:,} of {rows.counts.training:,} rows here."))
         return notices
 
     def _warn_of_event_rate(self) -> list[Notice]:
         """Return the forecast's further warnings if all sites had this site's event rate."""
-        rate = measure_event_rate(self.table, self.split.training)
+        rate = measure_event_rate(self.table, (part.training for part in self.table_rows.parts()))
         assumed = self.kind.forecast()
         if rate is None or assumed.precision is None:  # the study's own description warns already
             return []
@@ -44,12 +45,14 @@ class RegressionSite(SumSite):
         doubt = "The study may give no answer if the other sites have the event rate of this table."
         return [Notice("rare-outcome", doubt, str(each)) for each in further]
 
+    def list_scored_rows(self, test: str | None) -> Iterator[Columns]:
+        return map(Design(self.table).complete_rows, super().list_scored_rows(test))
+
     def score(self, model: Predictor, test: str | None = None) -> Scores | None:
         assert isinstance(model, RegressionModel), "this kind opened it"
-        rows = model.design.complete_rows(self.rows(test))
+        outputs, rows = self.predict_scored(model, test)
         if not len(rows):
             return None
-        outputs = model.outputs(rows.values)
         survival = self.table.survival
         if survival is None:
             return Scores(rows=len(rows), metrics=measure(outputs, rows.values[self.table.target]))

@@ -20,6 +20,8 @@ _COUNTED = "counts.units"  # the rows, or the protected persons; the sd of its n
 class CountsLearner(SumLearner):
     """Adds up the rows' weights. Without privacy, it also counts the persons of a table that has them."""
 
+    adds_up = True
+
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         return (SumRound(FIT, 1 if self.study.noise_sd else 2, 1.0),)

@@ -31,6 +31,8 @@ _UNSETTLED = "the rounds that locate it were void, or had different clients"
 class ExactStatisticsLearner(HistogramLearner):
     """Its tensors `exact.*` have one entry per set of rows (all, and then each group) and per numeric column."""
 
+    adds_up = True
+
     def __init__(self, study: Study) -> None:
         super().__init__(study, EQUAL_EDGES)
         self._shape = (1 if self._by is None else 1 + len(self.groups), len(self._numeric))
@@ -58,6 +60,10 @@ class ExactStatisticsLearner(HistogramLearner):
 
     def row_sum(self, round_: int, state: State, split: Split) -> Floats:
         return self.sum_rows(round_, self.sanitize(state), split.training)
+
+    def finish_sum(self, round_: int, total: Floats) -> Floats:
+        digits, counts = np.split(total, self._ends[:1])
+        return np.append(widen(narrow(digits)), counts)
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
         state = self.sanitize(state)

@@ -29,6 +29,8 @@ class StatisticsLearner(HistogramLearner):
     With `table.baseline`, a row also adds each number, scaled to −1…1.
     """
 
+    adds_up = True
+
     def __init__(self, study: Study) -> None:
         super().__init__(study, EQUAL_EDGES if study.table.method == 1 else _MOST_EDGES)
         unknown = {name: column for name, column in self._numeric.items() if column.range is None}

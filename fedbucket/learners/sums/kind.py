@@ -33,6 +33,7 @@ from fedbucket.results.intervals import Estimate
 from fedbucket.results.names import Names
 from fedbucket.results.study import StudyResult
 from fedbucket.tables.columns import Columns, Split
+from fedbucket.tables.encoding import Floats
 from fedbucket.wording import ranges, series
 
 if TYPE_CHECKING:
@@ -257,6 +258,14 @@ class SumKind(ModelKind):
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:
         """Return a client's training rows as its sums take them, for a model that depends on whose they are."""
+        return rows
+
+    def summarize_block(self, rows: Columns) -> Floats:
+        """Return counts of a block's training rows, for an exact sum that depends on a fact about the whole site."""
+        return np.zeros(0)
+
+    def mark_block(self, rows: Columns, summary: Floats) -> Columns:
+        """Return a block's training rows with what follows from the site's total of `summarize_block`."""
         return rows
 
     def localize(self, model: Predictor, client: str) -> Predictor:

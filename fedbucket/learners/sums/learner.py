@@ -60,7 +60,16 @@ def study_of(settings: FederationSettings) -> Study:
 
 
 class SumLearner(ABC):
-    """A learner made of two pure functions: `row_sum` at each client and `advance` at the parent."""
+    """A learner made of two pure functions: `row_sum` at each client and `advance` at the parent.
+
+    Attributes:
+        adds_up: whether `row_sum` equals `finish_sum` of its sums over any blocks that keep persons whole. Only such a
+            learner serves tables beyond memory.
+        needs_all_rows: otherwise, why not.
+    """
+
+    adds_up = False
+    needs_all_rows = "the sums of its method do not add up over blocks"
 
     def __init__(self, study: Study) -> None:
         self.study = study
@@ -108,6 +117,10 @@ class SumLearner(ABC):
         for chunk in self.divide(split.held_out if planned.held_out else split.training):
             total += self._sum_computable(round_, state, chunk)
         return total * ROW_NORM
+
+    def finish_sum(self, round_: int, total: Floats) -> Floats:
+        """Return a client's sum, given the total of `row_sum` over its blocks."""
+        return total
 
     def _sum_computable(self, round_: int, state: State, rows: Columns) -> Floats:
         """Return `sum_rows`. With privacy, a row or person whose contribution is not finite counts as zero.

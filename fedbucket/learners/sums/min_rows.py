@@ -4,6 +4,7 @@ A study that falls short is refused as a whole. Leaving out a small group would 
 the group exists.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -59,13 +60,18 @@ class Cell(NamedTuple):
         return self.is_binding and 0 < self.size < (min(min_rows, MOST_FOR_A_TERM) if self.is_term else min_rows)
 
 
-def count_persons(rows: Columns) -> int:
-    """Return the number of persons or, if the rows name none, of rows."""
+def count_persons(parts: Iterable[Columns]) -> int:
+    """Return the number of persons or, if the rows name none, of rows. No person is in two parts."""
+    sizes = [_count_named(rows) for rows in parts if len(rows)]
+    return max(1, sum(sizes)) if sizes else 0
+
+
+def _count_named(rows: Columns) -> int:
     if rows.persons is not None:
         return len(np.unique(rows.persons))
-    if rows.own_persons is None or not len(rows):
+    if rows.own_persons is None:
         return len(rows)
-    return max(1, int(np.count_nonzero(np.unique(rows.own_persons))))  # a row that names nobody may be any one's
+    return int(np.count_nonzero(np.unique(rows.own_persons)))  # a row that names nobody may be any one's
 
 
 def list_numbers(columns: Mapping[str, Column]) -> list[str]:
@@ -73,29 +79,50 @@ def list_numbers(columns: Mapping[str, Column]) -> list[str]:
     return [name for name, column in columns.items() if column.kind != "category"]
 
 
-def list_cells(table: Table, rows: Columns, splits: Iterable[SplitBy]) -> list[Cell]:
-    """Return the cell of all rows, and then every cell of `splits` that is not empty, smallest first."""
-    unit = "row" if rows.persons is None and rows.own_persons is None else "person"
-    cells = [
-        Cell(name, size, unit, split.is_term, split.is_binding)
-        for split in splits
-        for name, size in _count(table, rows, split)
-    ]
-    return [Cell("", count_persons(rows), unit), *sorted(cells, key=lambda cell: cell.size)]
+def list_cells(table: Table, rows: Columns | Iterable[Columns], splits: Iterable[SplitBy]) -> list[Cell]:
+    """Return the cell of all rows, and then every cell of `splits` that is not empty, smallest first.
+
+    Args:
+        rows: all of a site's summed rows, or parts of them that keep persons whole.
+    """
+    tallies, unit = [_Tally(split) for split in (SplitBy(()), *splits)], "row"
+    for part in [rows] if isinstance(rows, Columns) else rows:
+        if part.persons is not None or part.own_persons is not None:
+            unit = "person"
+        for tally in tallies:
+            tally.add(part)
+    whole, *cells = [cell for tally in tallies for cell in tally.list_cells(table, unit)] or [Cell("", 0, unit)]
+    return [whole, *sorted(cells, key=lambda cell: cell.size)]
 
 
-def _count(table: Table, rows: Columns, split: SplitBy) -> Iterator[tuple[str, int]]:
-    counted = replace(rows, values={name: rows.values[name] for name in split.columns})
-    conditions = []
-    if split.number is not None:
-        has_value = ~np.isnan(rows.values[split.number])
-        if has_value.all():  # the cells are those without it
+class _Tally:
+    """The persons in each cell of one split."""
+
+    def __init__(self, split: SplitBy) -> None:
+        self._split = split
+        self._sizes = Counter[tuple[int, ...]]()
+        self._has_gaps = False
+
+    def add(self, rows: Columns) -> None:
+        split = self._split
+        counted = replace(rows, values={name: rows.values[name] for name in split.columns})
+        if split.number is not None:
+            is_missing = np.isnan(rows.values[split.number])
+            if is_missing.any():
+                counted, self._has_gaps = counted.take(~is_missing), True
+        for cell in _divide(counted, split.columns):
+            self._sizes[tuple(int(cell.values[name][0]) for name in split.columns)] += _count_named(cell)
+
+    def list_cells(self, table: Table, unit: str) -> Iterator[Cell]:
+        split = self._split
+        if split.number is not None and not self._has_gaps:  # the cells are those without it
             return
-        counted, conditions = counted.take(has_value), [f"a value in {split.number}"]
-    for cell in _divide(counted, split.columns):
-        texts = [_find_level(table, name, cell.values[name][0]) for name in split.columns]
-        if split.counts_unlisted or all(texts):
-            yield " and ".join([*map(_name_level, split.columns, texts), *conditions]), count_persons(cell)
+        conditions = [] if split.number is None else [f"a value in {split.number}"]
+        for levels, size in sorted(self._sizes.items()):
+            texts = [_find_level(table, name, level) for name, level in zip(split.columns, levels, strict=True)]
+            if split.counts_unlisted or all(texts):
+                name = " and ".join([*map(_name_level, split.columns, texts), *conditions])
+                yield Cell(name, max(1, size), unit, split.is_term, split.is_binding)
 
 
 def _divide(rows: Columns, categories: Sequence[str]) -> Iterator[Columns]:

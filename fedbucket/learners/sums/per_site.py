@@ -38,6 +38,7 @@ class PerSiteLearner(SumLearner):
 
     def __init__(self, learner: SumLearner) -> None:
         super().__init__(learner.study)
+        self.adds_up, self.needs_all_rows = learner.adds_up, learner.needs_all_rows
         self.learner = learner
         self._is_exact = not self.study.noise_sd
         self._site: str | None = None
@@ -68,6 +69,10 @@ class PerSiteLearner(SumLearner):
             return common
         assert self._site is not None, "a client sums with the result of `for_site`"
         return np.append(common, self.learner.row_sum(round_, _read_site(state, self._site), split))
+
+    def finish_sum(self, round_: int, total: Floats) -> Floats:
+        sums = np.split(total, 2 if self._is_exact else 1)
+        return np.concatenate([self.learner.finish_sum(round_, each) for each in sums])
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         return self.row_sum(round_, state, Split(rows, rows.take(slice(0))))

@@ -44,6 +44,7 @@ class FlowCountingLearner(SumLearner):
 
     def __init__(self, learner: SumLearner, usable_rows: Callable[[Columns], Columns], counts_used: bool) -> None:
         super().__init__(learner.study)
+        self.adds_up, self.needs_all_rows = learner.adds_up, learner.needs_all_rows
         self.learner, self._usable_rows = learner, usable_rows
         self._counting = {each for each in range(len(learner.plan)) if purpose_of(learner.plan, each) == "fitting"}
         self._weights, self._kept, self._norm = np.ones(len(FATES)), 1.0, 1.0
@@ -89,6 +90,10 @@ class FlowCountingLearner(SumLearner):
             counts[FATES.index("malformed")] = 0  # one record can have any number of lines
             split = Split(usable, split.held_out)  # the bound needs the other rows to add nothing
         return np.append(self._kept * self.learner.row_sum(round_, state, split), self._norm * self._weights * counts)
+
+    def finish_sum(self, round_: int, total: Floats) -> Floats:
+        own, counts = np.split(total, [self.learner.plan[round_].size])
+        return np.append(self.learner.finish_sum(round_, own), counts)
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
         state = self.sanitize(state)

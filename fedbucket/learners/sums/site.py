@@ -1,7 +1,7 @@
 """A site of a model that is fitted from bounded sums. It needs no torch."""
 
-from collections.abc import Sequence
-from functools import cache
+from collections.abc import Iterator, Sequence
+from functools import cache, partial
 from math import inf
 from typing import TYPE_CHECKING, Self
 
@@ -14,19 +14,30 @@ from fedbucket.client.data import client_source
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.update import Learned
 from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import Table, TrainSettings
 from fedbucket.exchange.weights import layout
-from fedbucket.learners.evaluation.site_calibration import Miscalibration, find_miscalibration
+from fedbucket.learners.evaluation.site_calibration import (
+    Miscalibration,
+    find_miscalibration_in_parts,
+)
 from fedbucket.learners.evaluation.table_metrics import measure, score_constant, score_outputs
+from fedbucket.learners.personalization import Indices
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.learners.sums.learner import FITTED_ROUNDS
 from fedbucket.learners.sums.min_rows import Cell, list_cells
 from fedbucket.learners.sums.table_sums import NO_USABLE_ROWS, TableSums
 from fedbucket.models.table_model import Predictor
 from fedbucket.results.scores import ConstantScores, Scores
-from fedbucket.tables.columns import Columns, Split, join_columns, read_split
+from fedbucket.tables import limits
+from fedbucket.tables.blocks.size import rows_within
+from fedbucket.tables.blocks.table import BlockRows, TableRows, open_rows
+from fedbucket.tables.columns import Columns, Split, join_columns
+from fedbucket.tables.encoding import Floats
+from fedbucket.tables.exclusions import OutcomeLosses
 from fedbucket.tables.fitness import refuse_unfit
+from fedbucket.tables.training_rows import list_training_rows
 
 if TYPE_CHECKING:
     from fedbucket.learners.sums.kind import SumKind
@@ -39,12 +50,22 @@ class SumSite(Site[Predictor]):
         super().__init__(kind.settings, access)
         self.kind = kind
         self.table = kind.table
+        # Without an encoder nothing refers back to the site, so that its blocks are deleted as soon as it is dropped.
+        find_source = self._find_source if self.table.encoder else None
         self._sums = TableSums(
-            access.client, access.folder, access.cache, access.state, access.holdout_key, self._find_source
+            access.client,
+            access.folder,
+            access.cache,
+            access.state,
+            access.holdout_key,
+            find_source,
+            is_deployed=access.is_deployed,
+            is_function=access.is_function,
         )
         self._digests = DigestCache(access.state, self.settings.name)
         self._saves: Checkpointer = NO_CHECKPOINTS
-        self._read_test_set = cache(self._parse_test_set)
+        without_persons = self.table.model_copy(update={"person": None})
+        self._open_test_set = cache(partial(open_rows, table=without_persons, scratch=access.client.scratch))
 
     @property
     def source(self) -> str:
@@ -55,9 +76,18 @@ class SumSite(Site[Predictor]):
         return self.table
 
     @property
+    def table_rows(self) -> TableRows:
+        """All of the site's rows."""
+        return self._sums.read(self.settings).rows
+
+    @property
     def split(self) -> Split:
-        """The site's training and held-out rows."""
-        return self._sums.read(self.settings)
+        """The site's training and held-out rows in memory: `sampled_share` of them."""
+        return self.table_rows.sample()
+
+    @property
+    def sampled_share(self) -> float:
+        return 1.0 if self.table.encoder else self.table_rows.sampled_share
 
     def update(self, assignment: Assignment, /) -> Learned:
         """Return the round's sum. The work on images or texts pauses when the time is up, and resumes from caches."""
@@ -73,14 +103,14 @@ class SumSite(Site[Predictor]):
         return PreflightResult([] if self.count_summed_rows() else [str(NO_USABLE_ROWS)], {}, None)
 
     def check_test_set(self, test: str) -> None:
-        if not len(self.rows(test)):
+        if not any(map(len, self.list_scored_rows(test))):
             raise TaskError(f"expected rows with an agreed value in {self.table.target!r}, got none")
 
     def count_summed_rows(self) -> int:
-        return len(self._read_summed_rows())
+        return sum(map(len, self._list_summed_rows()))
 
     def list_cells(self) -> list[Cell]:
-        return list_cells(self.table, self._read_summed_rows(), self.kind.list_splits())
+        return list_cells(self.table, self._list_summed_rows(), self.kind.list_splits())
 
     def open_model(self, data: bytes) -> Predictor | None:
         state = layout.load(data)
@@ -89,28 +119,30 @@ class SumSite(Site[Predictor]):
         return self.kind.read_predictor(self.table, state)
 
     def score(self, model: Predictor, test: str | None = None) -> Scores | None:
-        rows = self.rows(test)
         if test is None:
             model = self.kind.localize(model, self.id)
-        return score_outputs(model.outputs(rows.values), rows.values[self.table.target]) if len(rows) else None
+        outputs, rows = self.predict_scored(model, test)
+        return score_outputs(outputs, rows.values[self.table.target]) if len(rows) else None
 
     def check_calibration(self, model: Predictor) -> Miscalibration | None:
         """Check all rows: a fifth of them has too few events, and a mean is hardly overfitted."""
         if not self.kind.holds_out_rows or self.table.encoder is not None:
             return None
-        rows = join_columns(list(self.split))
-        return find_miscalibration(self.table, self.kind.localize(model, self.id).outputs(rows.values), rows)
+        model = self.kind.localize(model, self.id)
+        parts = (rows for part in self.table_rows.parts() for rows in part if len(rows))
+        return find_miscalibration_in_parts(self.table, ((model.outputs(rows.values), rows) for rows in parts))
 
     def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
         return self.score(model, test)
 
     def measure(self, model: Predictor, test: str) -> Metrics:
-        rows = self.rows(test)
-        return measure(model.outputs(rows.values), rows.values[self.table.target])
+        outputs, rows = self.predict_scored(model, test)
+        return measure(outputs, rows.values[self.table.target])
 
     def score_constant(self, others: Sequence[Self] = (), test: str | None = None) -> ConstantScores | None:
-        rows = self.rows(test)
-        return score_constant(self.table, self._pool_rows(others), rows) if len(rows) else None
+        rows = join_columns([self._keep_outcomes(rows) for rows in self.list_scored_rows(test)])
+        trained = (part.training for site in (self, *others) for part in site.table_rows.parts())
+        return score_constant(self.table, trained, rows) if len(rows) else None
 
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
@@ -118,9 +150,57 @@ class SumSite(Site[Predictor]):
         rows = self._pool_rows(others)
         return self.kind.fit_without_noise(rows) if len(rows) else None
 
-    def rows(self, test: str | None) -> Columns:
-        """Return all rows of a test set or, without one, the site's held-out rows."""
-        return self.split.held_out if test is None else self._read_test_set(test)
+    def list_scored_rows(self, test: str | None) -> Iterator[Columns]:
+        """Yield all rows of a test set or, without one, the site's held-out rows, in parts."""
+        if test is None:
+            return (part.held_out for part in self.table_rows.parts())
+        return (join_columns(list(part)) for part in self._open_test_set(test).parts())
+
+    def predict_scored(self, model: Predictor, test: str | None = None) -> tuple[Floats, Columns]:
+        """Return a model's outputs for `list_scored_rows`, and those rows with only their outcomes."""
+        outputs, outcomes = [], []
+        for rows in self.list_scored_rows(test):
+            outcomes.append(self._keep_outcomes(rows))
+            if len(rows):
+                outputs.append(model.outputs(rows.values))
+        return np.concatenate(outputs or [np.empty((0, 1))]), join_columns(outcomes)
+
+    def read_training_rows(self, with_held_out: bool = False) -> tuple[Columns, Indices]:
+        if not isinstance(self.table_rows, BlockRows):
+            return super().read_training_rows(with_held_out)
+        return list_training_rows(self._sample_persons(self.sampled_share), with_held_out)
+
+    def share_to_pool(self, others: Sequence[Self]) -> float:
+        if self.table.encoder or not others:
+            return self.sampled_share
+        counts, columns = [site.table_rows.counts for site in (self, *others)], len(self.table.columns)
+        rows = sum(each.training + each.held_out for each in counts)
+        if rows <= rows_within(limits.LARGE_VALUES, columns):
+            return 1.0
+        return min(1.0, rows_within(limits.POOLED_VALUES, columns) / rows)
+
+    def read_pooled_rows(self, others: Sequence[Self]) -> list[tuple[Columns, Indices]]:
+        share, sites = self.share_to_pool(others), (self, *others)
+        if share == 1 and all(site.sampled_share == 1 for site in sites):
+            return super().read_pooled_rows(others)
+        return [list_training_rows(site._sample_persons(share)) for site in sites]
+
+    def _sample_persons(self, share: float) -> Split:
+        """Return a sample that names its persons, by the study's column or else by the site's own."""
+        rows, client = self.table_rows, self.access.client
+        own_person = None if self.table.person else client.person
+        if own_person is None and (isinstance(rows, BlockRows) or self.table.person is None):
+            return rows.sample_share(share)
+        key = self._find_holdout_key()
+        with open_rows(
+            self.source, self.table, with_persons=True, holdout_key=key, own_person=own_person, scratch=client.scratch
+        ) as named:
+            return named.sample_share(share)
+
+    def _keep_outcomes(self, rows: Columns) -> Columns:
+        """Return copies, because a view would keep its whole block in memory."""
+        names = [self.table.target, *([self.table.survival.time] if self.table.survival else [])]
+        return Columns({name: rows.values[name].copy() for name in names}, rows.weights.copy())
 
     def _find_holdout_key(self) -> bytes:
         return self._sums.find_holdout_key(self.settings)
@@ -146,11 +226,15 @@ class SumSite(Site[Predictor]):
     def _save_caches(self) -> None:
         self._digests.save()
 
-    def _read_summed_rows(self) -> Columns:
-        return self.kind.usable_rows(self.table, self.split.training)
+    def _list_summed_rows(self) -> Iterator[Columns]:
+        return (self.kind.usable_rows(self.table, part.training) for part in self.table_rows.parts())
 
     def _pool_rows(self, others: Sequence[Self]) -> Columns:
-        return join_columns([site.split.training for site in (self, *others)])
+        share = self.share_to_pool(others)
+        return join_columns([site.table_rows.sample_share(share).training for site in (self, *others)])
 
-    def _parse_test_set(self, test: str) -> Columns:
-        return join_columns(list(read_split(test, self.table.model_copy(update={"person": None}))))
+    def _warn_of_dependence(self) -> list[Notice]:
+        losses = OutcomeLosses(self.table)
+        for part in self.table_rows.parts():
+            losses.add(part.training, self.kind.usable_rows(self.table, part.training))
+        return list(losses.warn())

@@ -3,23 +3,34 @@
 import logging
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
 
 from fedbucket.client.assignment import Assignment
+from fedbucket.client.blocks import ClientBlocks
+from fedbucket.client.checkpoints import Checkpoint
 from fedbucket.client.data import client_source
-from fedbucket.client.holdout_key import derive_holdout_key
+from fedbucket.client.holdout_key import derive_holdout_key, derive_partition_key
 from fedbucket.client.update import Learned
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.exchange.settings import ClientSettings, FederationSettings
 from fedbucket.exchange.stores import Store
+from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.exchange.sums import SUM
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import BUILT_IN, task_mismatch
 from fedbucket.learners.sums.min_rows import Cell, count_persons, list_cells
 from fedbucket.learners.sums.plans import learner_of, sum_kind_of
-from fedbucket.tables.columns import Split, read_split
+from fedbucket.learners.sums.scale import find_block_obstacle, judge_size
+from fedbucket.tables.blocks.plan import RowPlan
+from fedbucket.tables.blocks.size import is_large
+from fedbucket.tables.blocks.table import BlockRows, MemoryRows, TableRows
+from fedbucket.tables.columns import Split
+from fedbucket.tables.encoding import Floats
 from fedbucket.tables.holdout import HELD_OUT
 from fedbucket.tables.sources import declaration_of, fingerprint
 from fedbucket.tables.verdict import has_too_many_malformed, skipping_malformed
@@ -35,13 +46,55 @@ NO_USABLE_ROWS = Notice(
 )
 
 
+class SiteFacts:
+    """What rounds must know of a whole table. Each fact takes at most one pass over it, when it is first needed."""
+
+    def __init__(self, settings: FederationSettings, rows: TableRows) -> None:
+        self.rows, self._kind = rows, sum_kind_of(settings)
+
+    @cached_property
+    def cells(self) -> list[Cell]:
+        """The cells to which `min_rows` applies."""
+        kind = self._kind
+        summed = (kind.usable_rows(kind.table, part.training) for part in self.rows.parts())
+        return list_cells(kind.table, summed, kind.list_splits())
+
+    @cached_property
+    def held_out_persons(self) -> int:
+        """The number of held-out persons or, if the rows name none, of rows."""
+        return count_persons(part.held_out for part in self.rows.parts())
+
+    @cached_property
+    def summary(self) -> Floats:
+        """The total of the kind's `summarize_block`."""
+        return np.asarray(sum(self._kind.summarize_block(part.training) for part in self.rows.parts()))
+
+
+class _PartSum(NamedTuple):
+    """Sums one part of a table, in any process. The parent's model stays bytes until the learner validates it."""
+
+    settings: FederationSettings
+    client: str
+    round: int
+    model: bytes
+    summary: Floats
+    uses_held_out: bool
+
+    def __call__(self, part: Split) -> Floats:
+        kind = sum_kind_of(self.settings)
+        training = kind.mark_block(kind.mark_rows(part.training, self.client), self.summary)
+        held_out = part.held_out if self.uses_held_out else part.held_out.take(slice(0))
+        split = replace(part, training=training, held_out=held_out)
+        return kind.learner.for_site(self.client).row_sum(self.round, layout.load(self.model), split)
+
+
 class TableSums:
-    """A client's `Learn` for bounded sums. The parsed rows stay in memory until the file changes.
+    """A client's `Learn` for bounded sums. The parsed rows stay in memory, or in blocks, until the file changes.
 
     Args:
         folder: the base of a relative data path.
         cache: the folder for data downloaded from a bucket.
-        state, holdout_key: as in `SiteAccess`.
+        state, holdout_key, is_deployed, is_function: as in `SiteAccess`.
         find_source: returns the client's data in place of `client_source`.
     """
 
@@ -53,13 +106,17 @@ class TableSums:
         state: Store | None = None,
         holdout_key: bytes | None = None,
         find_source: Callable[[], str] | None = None,
+        *,
+        is_deployed: bool = False,
+        is_function: bool = False,
     ) -> None:
+        self._folder, self._cache, self._is_deployed, self._is_function = folder, cache, is_deployed, is_function
         self._settings = settings
         self._find_source = find_source or partial(client_source, folder, settings, cache)
         self._state = state
         self._given_key = holdout_key
         self._derived_keys: dict[str, bytes] = {}
-        self._kept: tuple[object, Split] | None = None
+        self._kept: tuple[object, SiteFacts] | None = None
 
     def __call__(self, assignment: Assignment, /) -> Learned:
         """Return the round's sum before noise.
@@ -69,28 +126,25 @@ class TableSums:
                 exact sum or one of its groups would cover fewer persons than `min_rows`.
             InvalidTensorFile: the global model has other tensors than the settings imply.
         """
-        learner = learner_of(assignment.settings).for_site(self._settings.id)
-        split = self.split(assignment.agreement, assignment.settings)
-        self._refuse_small_cells(assignment, split)
-        if 0 < count_persons(split.held_out) < required_rows(self._settings, assignment.settings):
-            if learner.plan[assignment.round].held_out:
-                log.warning(
-                    "%s: fewer held-out rows than min_rows: they are left out of the evaluation", self._settings.id
-                )
-            split = replace(split, held_out=split.held_out.take(slice(0)))
-        if assignment.round == 0:
-            for note in self.notes(split, assignment.settings):
-                log.warning("%s: %s", self._settings.id, note)
-        split = replace(split, training=sum_kind_of(assignment.settings).mark_rows(split.training, self._settings.id))
-        return Learned({SUM: learner.row_sum(assignment.round, layout.load(assignment.model), split)}, is_sum=True)
+        settings, round_, client = assignment.settings, assignment.round, self._settings.id
+        learner = learner_of(settings)
+        if assignment.agreement.task not in BUILT_IN:
+            raise task_mismatch(settings, f"task = {assignment.agreement.task!r}")
+        facts = self.read(settings)
+        uses_held_out = self._apply_min_rows(assignment, facts)
+        if round_ == 0:
+            for note in self._list_notes(facts.rows, settings):
+                log.warning("%s: %s", client, note)
+        has_blocks = isinstance(facts.rows, BlockRows)
+        summary = facts.summary if has_blocks and settings.sends_exact_sums else np.zeros(0)
+        sums = facts.rows.map(_PartSum(settings, client, round_, assignment.model, summary, uses_held_out))
+        total = next(sums)
+        for each in sums:  # in the order of the blocks, so that the bytes do not depend on who summed which
+            total = total + each
+            assignment.saves.step_done(lambda: Checkpoint({"cached": np.zeros(1)}, {}))  # lets a job shut down
+        return Learned({SUM: learner.finish_sum(round_, total) if has_blocks else total}, is_sum=True)
 
-    def split(self, agreement: Agreement, settings: FederationSettings) -> Split:
-        """Return the client's rows; raises TaskError."""
-        if agreement.task not in BUILT_IN:
-            raise task_mismatch(settings, f"task = {agreement.task!r}")
-        return self.read(settings)
-
-    def read(self, settings: FederationSettings) -> Split:
+    def read(self, settings: FederationSettings) -> SiteFacts:
         """Return the client's rows, whatever task its agreement names; raises TaskError."""
         return self.read_located(self._find_source(), settings)
 
@@ -101,56 +155,72 @@ class TableSums:
             self._derived_keys = {settings.sha256: key}
         return self._derived_keys[settings.sha256]
 
-    def notes(self, split: Split, settings: FederationSettings) -> list[str]:
+    def _list_notes(self, rows: TableRows, settings: FederationSettings) -> list[str]:
         """Return remarks on the rows for the client's operators. They are never sent."""
-        entry, trained = settings.declared(self._settings.id), round(float(split.training.weights.sum()))
-        if not sum_kind_of(settings).count_summed_rows(split.training):
+        entry, trained = settings.declared(self._settings.id), rows.counts.training_units
+        if not any(sum_kind_of(settings).count_summed_rows(part.training) for part in rows.parts()):
             return [str(NO_USABLE_ROWS)]
-        counted = divide_as_declared(settings, trained, round(float(split.held_out.weights.sum())))
+        counted = divide_as_declared(settings, trained, rows.counts.held_out_units)
         if entry.fits(*counted) or settings.is_within_offer(entry.id, trained) or abs(trained - entry.examples) < 10:
             return []
         if _is_counted_differently(settings, entry.examples, trained):
             return []
         return [f"{entry.examples} examples are declared, and there are {trained} to train on; all of them are used"]
 
-    def _refuse_small_cells(self, assignment: Assignment, split: Split) -> None:
-        if not (required := required_rows(self._settings, assignment.settings)):
-            return
-        for cell in _list_cells(assignment.settings, split):
+    def _apply_min_rows(self, assignment: Assignment, facts: SiteFacts) -> bool:
+        """Return whether the held-out rows may be summed; raises TaskError if the training rows may not."""
+        required = required_rows(self._settings, assignment.settings)
+        if not required:
+            return True
+        for cell in facts.cells:
             if cell.is_too_small(required) and not (cell.name and assignment.began_earlier):
                 raise TaskError(_describe_refusal(self._settings, cell))
+        has_too_few = 0 < facts.held_out_persons < required
+        if has_too_few and learner_of(assignment.settings).plan[assignment.round].held_out:
+            log.warning("%s: fewer held-out rows than min_rows: they are left out of the evaluation", self._settings.id)
+        return not has_too_few
 
-    def read_located(self, path: str, settings: FederationSettings) -> Split:
+    def read_located(self, path: str, settings: FederationSettings) -> SiteFacts:
         """Return the rows in the client's file, which the caller has located; raises TaskError."""
         table = learner_of(settings).study.table
         if table.holdout == "secret" and table.encoder is not None and table.encoder.reads == "image":
             return self._parse(path, settings)  # an image can change, and so its set, while the table does not
         version = (path, settings.sha256, fingerprint(Path(path)))
-        if self._kept is None or self._kept[0] != version:
+        if self._kept is None or self._kept[0] != version or not self._kept[1].rows.is_intact():
             self._kept = None  # frees the earlier rows first
             self._kept = version, self._parse(path, settings)
         return self._kept[1]
 
-    def _parse(self, path: str, settings: FederationSettings) -> Split:
+    def _parse(self, path: str, settings: FederationSettings) -> SiteFacts:
         """Read the file. Under privacy a few malformed lines are left out, so that no record silences the client."""
-        table = learner_of(settings).study.table
         is_tolerant = settings.guarantee is not None and not declaration_of(path).skip_malformed
-        source = skipping_malformed(path) if is_tolerant else path
-        counts_own_persons = settings.sends_exact_sums and self._settings.min_rows and table.person is None
-        split = read_split(
-            source,
-            table,
-            settings.protects_persons,
-            with_persons=settings.sends_exact_sums,
-            holdout_key=self.find_holdout_key(settings),
-            own_person=self._settings.person if counts_own_persons else None,
-        )
-        if is_tolerant and split.skipped_lines:
-            malformed = f"{count(split.skipped_lines, 'malformed line')} in {path}: `fedbucket check` shows the first"
-            if has_too_many_malformed(split.skipped_lines, split.parsed_rows):
+        rows = self._open(skipping_malformed(path) if is_tolerant else path, settings)
+        skipped = rows.counts.skipped_lines
+        if is_tolerant and skipped:
+            malformed = f"{count(skipped, 'malformed line')} in {path}: `fedbucket check` shows the first"
+            if has_too_many_malformed(skipped, rows.counts.parsed_rows):
                 raise TaskError(f"nothing is sent, because there are {malformed}")
             log.warning("%s: left out %s", self._settings.id, malformed)
-        return split
+        return SiteFacts(settings, rows)
+
+    def _open(self, source: str, settings: FederationSettings) -> TableRows:
+        own, table, is_exact = self._settings, learner_of(settings).study.table, settings.sends_exact_sums
+        own_person = own.person if is_exact and own.min_rows and table.person is None else None
+        plan = RowPlan(table, settings.protects_persons, is_exact, self.find_holdout_key(settings), own_person)
+        blocks = ClientBlocks(own, None if self._is_deployed else self._cache or self._folder)
+        if find_block_obstacle(settings, own, self._is_function):
+            judge_size(source, settings, own, self._is_function)
+        elif is_large(source, len(table.read_columns)):
+            plan = replace(plan, partition_key=derive_partition_key(settings, own, self._state, self._given_key))
+            return blocks.open(settings.name, source, plan, self._identify_data(Path(source)), self._folder)
+        blocks.delete(settings.name)  # of a table that has shrunk
+        return MemoryRows(plan.read(source))
+
+    def _identify_data(self, path: Path) -> object:
+        """Return what changes with the data. A download is named by its objects' versions, in any job's cache."""
+        if self._cache is not None and in_bucket(self._settings.data) and path.is_relative_to(self._cache):
+            return path.relative_to(self._cache)
+        return fingerprint(path)
 
 
 def _is_counted_differently(settings: FederationSettings, declared: int, trained: int) -> bool:
@@ -172,19 +242,6 @@ def divide_as_declared(settings: FederationSettings, trained: int, held_out: int
 def required_rows(own: ClientSettings, settings: FederationSettings) -> int:
     """Return the fewest persons that a sum may cover: 0 under differential privacy, which a refusal would break."""
     return (own.min_rows or 0) if settings.sends_exact_sums else 0
-
-
-def describe_too_few_rows(own: ClientSettings, settings: FederationSettings, split: Split) -> str | None:
-    """Return why the client sends no sum over its training rows; None if it does, or has no rows to disclose."""
-    if not (required := required_rows(own, settings)):
-        return None
-    small = [cell for cell in _list_cells(settings, split) if cell.is_too_small(required)]
-    return _describe_refusal(own, small[0]) if small else None
-
-
-def _list_cells(settings: FederationSettings, split: Split) -> list[Cell]:
-    kind = sum_kind_of(settings)
-    return list_cells(kind.table, kind.usable_rows(kind.table, split.training), kind.list_splits())
 
 
 def _describe_refusal(own: ClientSettings, cell: Cell) -> str:

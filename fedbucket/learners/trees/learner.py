@@ -35,6 +35,8 @@ class TreesLearner(SumLearner):
         SettingsError: the table or the study is too large.
     """
 
+    adds_up = True
+
     def __init__(self, study: Study) -> None:
         super().__init__(study)
         table = study.table
@@ -77,7 +79,10 @@ class TreesLearner(SumLearner):
         sums, total = StepSums(self.study.table, self.schedule, state, step), np.zeros(planned.size)
         total[:LOSSES] = sums.sum_histograms(split.training, total[2 * LOSSES :])
         total[LOSSES : 2 * LOSSES] = sums.sum_losses(split.held_out)
-        if not max(total.max(), -total.min()) < _LARGEST_SUM:
+        return self.finish_sum(round_, total)
+
+    def finish_sum(self, round_: int, total: Floats) -> Floats:
+        if self.plan[round_].kind == FIT and not max(total.max(), -total.min()) < _LARGEST_SUM:
             raise TaskError(
                 f"a sum over the rows is not below {_LARGEST_SUM:.1e}, so the total could wrap around. Nothing was "
                 "sent: the global model does not fit these rows. Check the target's unit, and run `fedbucket verify`"

@@ -56,11 +56,14 @@ class ValidationLearner(SumLearner):
         groups: the level that each group has; a single group without that setting.
     """
 
+    needs_all_rows = "the exact concordance of survival times does not add up over blocks, unlike a private validation"
+
     def __init__(self, study: Study) -> None:
         super().__init__(study)
         table = study.table
         self._section = section_of(table)
         self._sums = _choose_sums(table, is_noised=study.noise_sd > 0)
+        self.adds_up = study.noise_sd > 0 or not isinstance(self._sums, SurvivalSums)
         self.groups = [0] if self._section.by is None else table.possible_levels(self._section.by)
         self._client = ""
         self._size = self._sums.size

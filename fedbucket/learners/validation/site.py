@@ -3,8 +3,7 @@
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.learners.sums.site import SumSite
-from fedbucket.learners.validation.file_checks import list_remarks
-from fedbucket.tables.exclusions import warn_of_dependence
+from fedbucket.learners.validation.file_checks import RowCounts
 
 
 class ValidationSite(SumSite):
@@ -15,8 +14,10 @@ class ValidationSite(SumSite):
         return checked._replace(notes=[*checked.notes, *list_warning_texts(self.list_input_warnings())])
 
     def list_input_warnings(self) -> list[Notice]:
-        biased = warn_of_dependence(self.table, self.split.training, self._read_summed_rows())
-        return list(biased) + [
+        counts = RowCounts(self.table)
+        for part in self.table_rows.parts():
+            counts.add(part.training)
+        return self._warn_of_dependence() + [
             Notice("data-doubt", f"{remark.column!r} may not suit the model.", f"{remark.column!r} {remark.text}")
-            for remark in list_remarks(self.table, self.split.training)
+            for remark in counts.list_remarks()
         ]

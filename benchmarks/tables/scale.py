@@ -1,0 +1,145 @@
+"""Tables beyond memory: `python -m benchmarks.tables.scale study`, and `… workers`.
+
+The tables are those of `benchmarks.tables.reading`, with 30 columns. One site has all rows but 10,000.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from tempfile import TemporaryDirectory, TemporaryFile
+from typing import NamedTuple
+
+import click
+import psutil
+
+from benchmarks.tables.reading import write_table
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.blocks import choose_engine, close_clusters
+from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.exchange.model_file import model_file
+from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings, read_federation, validate
+from fedbucket.exchange.sums import SUM, Total
+from fedbucket.learners.sums.plans import learner_of
+from fedbucket.learners.sums.table_sums import TableSums
+
+_SMALL_SITE, _PART = 10_000, 250_000
+_COMMANDS = {
+    "new": "new study --from large.csv small.csv --target target",
+    "check": "check study/clients/large.toml",
+    "run": "run study/federation.toml --set rounds=3 --out run",
+    "predict": "predict run large.csv --out predicted.csv",
+}
+
+
+class Cost(NamedTuple):
+    """The CPU seconds of all of a command's processes, and the largest peak of one of them."""
+
+    seconds: float
+    megabytes: float
+
+
+def write_sites(folder: Path, rows: int) -> None:
+    """Write large.csv and small.csv, without a repeated row."""
+    write_table(folder / "small.csv", _SMALL_SITE)
+    with (folder / "large.csv").open("wb") as whole:
+        for start in range(_SMALL_SITE, rows, _PART):
+            write_table(folder / "part.csv", min(_PART, rows - start), seed=start)
+            with (folder / "part.csv").open("rb") as part:
+                if whole.tell():
+                    part.readline()
+                shutil.copyfileobj(part, whole)
+
+
+def measure_command(folder: Path, words: str) -> Cost:
+    """Run a command. Its processes are polled, because nobody waits for a fork server's children."""
+    seconds, peak, environment = {}, 0, os.environ | {"OMP_NUM_THREADS": "1"}
+    with TemporaryFile("w+") as output:
+        command = [sys.executable, "-m", "fedbucket", *words.split()]
+        process = psutil.Popen(command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT)
+        while process.poll() is None:
+            with suppress(psutil.Error, OSError):
+                for each in (process, *process.children(recursive=True)):
+                    seconds[each.pid], peak = sum(each.cpu_times()[:2]), max(peak, _read_peak(each))
+            time.sleep(0.2)
+        output.seek(0)
+        click.echo(f"$ fedbucket {words}\n{output.read()}", err=True)
+    if process.returncode:
+        raise click.ClickException(f"fedbucket {words} failed")
+    return Cost(sum(seconds.values()), peak / 1e6)
+
+
+def _read_peak(process: psutil.Process) -> int:
+    """Return the peak of resident memory on Linux, and elsewhere its present size."""
+    status = Path(f"/proc/{process.pid}/status")
+    lines = status.read_text().splitlines() if status.exists() else []
+    peaks = [1024 * int(line.split()[1]) for line in lines if line.startswith("VmHWM")]
+    return int(peaks[0] if peaks else process.memory_info().rss)
+
+
+def time_client(folder: Path, settings: FederationSettings, workers: int) -> tuple[list[float], str]:
+    """Return the seconds that a client takes to start its workers, build its blocks and sum, and its sums' digest."""
+    own = validate(ClientSettings, {"id": "large", "data": "large.csv", "dask": {"workers": workers}}, "client.toml")
+    learn, learner, digest = TableSums(own, folder, None), learner_of(settings), sha256()
+    agreement, state = Agreement(federation=settings.name, task="table"), learner.initial_state()
+    begun = time.perf_counter()
+    list(choose_engine(own, folder)(abs, range(4 * workers)))
+    started = time.perf_counter()
+    learn.read(settings)
+    seconds = [started - begun, time.perf_counter() - started, 0.0]
+    for round_, planned in enumerate(learner.plan):
+        assignment = Assignment(agreement, settings, round_, model_file(settings, state, {}), None, NO_CHECKPOINTS)
+        begun = time.perf_counter()
+        total = learn(assignment).difference[SUM]
+        seconds[-1] += time.perf_counter() - begun
+        digest.update(total.tobytes())
+        state = learner.advance(round_, state, Total(total, learner.study.noise_at(planned.share)))
+    close_clusters()
+    return seconds, digest.hexdigest()
+
+
+@click.group()
+def main() -> None:
+    """Measure studies on tables that are kept in blocks."""
+
+
+@main.command()
+@click.option("--rows", type=click.IntRange(2 * _SMALL_SITE), multiple=True, default=[10**6, 10**7], show_default=True)
+def study(rows: tuple[int, ...]) -> None:
+    """Print the CPU time and peak memory of a default study with three fitting rounds, at each size."""
+    totals = []
+    for size in rows:
+        with TemporaryDirectory() as folder:
+            write_sites(Path(folder), size)
+            totals.append(0.0)
+            for name, words in _COMMANDS.items():
+                cost = measure_command(Path(folder), words)
+                totals[-1] += cost.seconds
+                click.echo(f"{size:>11,} rows  {name:<8}{cost.seconds:7.1f} CPU s{cost.megabytes:6.0f} MB")
+        click.echo(f"{size:>11,} rows  {'all':<8}{totals[-1]:7.1f} CPU s, {totals[-1] / totals[0]:.1f} × the first")
+
+
+@main.command()
+@click.option("--rows", type=click.IntRange(500_000), default=1_000_000, show_default=True)
+def workers(rows: int) -> None:
+    """Print a client's wall time for a default study, on one Dask worker and on two. It needs two idle cores."""
+    with TemporaryDirectory() as name:
+        folder = Path(name)
+        write_sites(folder, rows)
+        measure_command(folder, _COMMANDS["new"])
+        settings = read_federation(folder / "study" / "federation.toml")
+        (one, first_digest), (two, second_digest) = (time_client(folder, settings, count) for count in (1, 2))
+    if first_digest != second_digest:
+        raise click.ClickException("the sums of one and of two workers differ")
+    click.echo(f"{'seconds':<12}{'1 worker':>10}{'2 workers':>11}{'ratio':>7}")
+    steps = ("start", "blocks", f"{settings.total_rounds} rounds", "all")
+    for step, alone, shared in zip(steps, [*one, sum(one)], [*two, sum(two)], strict=True):
+        click.echo(f"{step:<12}{alone:10.1f}{shared:11.1f}{shared / alone:7.2f}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,88 @@
+"""A client's blocks: where they are, who sums them, and when they are deleted."""
+
+import atexit
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.errors import ClusterError
+from fedbucket.exchange.settings import ClientSettings
+from fedbucket.tables.blocks.building import Engine, Item, Result, map_here
+from fedbucket.tables.blocks.plan import RowPlan
+from fedbucket.tables.blocks.scratch import Lease, delete_abandoned, empty_folder, list_folders, scratch_root
+from fedbucket.tables.blocks.table import BlockRows, name_blocks
+
+if TYPE_CHECKING:
+    from fedbucket.client.dask_cluster import Cluster
+
+_clusters: dict[bytes, "Cluster"] = {}  # by their settings; all studies of a process share one
+
+
+class ClientBlocks:
+    """The blocks of a client's studies, each in a folder named OWNER+STUDY+VERSION.
+
+    Args:
+        cache: of a local run or a check, whose blocks are its own and end with it. None selects those of the deployed
+            client, which last until their study ends.
+    """
+
+    def __init__(self, settings: ClientSettings, cache: Path | None = None) -> None:
+        self._settings, self._root, self._is_lasting = settings, scratch_root(settings.scratch), cache is None
+        self._owner = sha256(repr([settings.id, cache or settings.state]).encode())[:16]
+
+    def open(self, study: str, source: str, plan: RowPlan, data_version: object, folder: Path) -> BlockRows:
+        """Return a study's blocks, and build them if necessary. `folder` is the base of the settings' paths."""
+        engine = choose_engine(self._settings, folder)
+        lease = Lease(self._root, f"{self._owner}+{study}+{name_blocks(source, plan, data_version)}")
+        if self._is_lasting:
+            self.delete(study, but=lease.path)
+        rows = BlockRows(source, plan, lease, engine)
+        if self._is_lasting:
+            lease.keep()
+        return rows
+
+    def list_studies(self) -> set[str]:
+        """Return the studies that have blocks, after deleting what crashes have left."""
+        delete_abandoned(self._root)
+        return {folder.name.split("+")[1] for folder in list_folders(self._root, f"{self._owner}+")}
+
+    def delete(self, study: str, but: Path | None = None) -> None:
+        """Delete a study's blocks, even if a process is summing them. Its round then fails."""
+        for folder in list_folders(self._root, f"{self._owner}+{study}+"):
+            if folder != but:
+                empty_folder(folder)
+
+
+def choose_engine(settings: ClientSettings, folder: Path) -> Engine:
+    """Return the engine that client.toml asks for; raises ClusterError if it is not installed."""
+    if settings.dask is None:
+        return map_here
+    if find_spec("distributed") is None:
+        raise ClusterError("client.toml has [dask], but distributed is missing: pip install 'fedbucket[dask]'")
+    return partial(_map_on_dask, settings, folder)
+
+
+def close_clusters() -> None:
+    """Disconnect from Dask, and stop local workers. The next sum starts them again."""
+    while _clusters:
+        _clusters.popitem()[1].close()
+
+
+def _map_on_dask(
+    settings: ClientSettings, folder: Path, function: Callable[[Item], Result], items: Sequence[Item], /
+) -> Iterator[Result]:
+    from fedbucket.client.dask_cluster import Cluster  # needs the extra "dask"
+
+    assert settings.dask is not None, "see choose_engine"
+    name = settings.dask.to_bytes()
+    if name not in _clusters:
+        _clusters[name] = Cluster(settings.dask, folder, scratch_root(settings.scratch))
+        atexit.register(close_clusters)  # after Dask's own handlers were registered, so that it runs before them
+    try:
+        yield from _clusters[name].map(function, items)
+    except ClusterError:
+        close_clusters()
+        raise

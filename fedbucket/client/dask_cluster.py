@@ -1,0 +1,178 @@
+"""An ordered map on the site's own Dask cluster. Noise, masks and the ledger never leave the client."""
+
+import logging
+import platform
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import CancelledError
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import islice
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
+from urllib.parse import urlsplit
+
+import dask
+import numpy as np
+from distributed import Client, KilledWorker, LocalCluster, Security
+
+from fedbucket import __version__
+from fedbucket.exchange.errors import BlockLost, ClusterError, FedbucketError
+from fedbucket.exchange.settings.dask import DaskSettings, is_protected
+from fedbucket.tables.blocks.building import Item, Result
+from fedbucket.tables.blocks.scratch import temporary_folder
+
+log = logging.getLogger(__name__)
+
+_LOOPBACK = "127.0.0.1"  # without a host, Dask finds its address by a route to a public server
+_TASKS_PER_THREAD = 4  # submitted ahead; it bounds the memory for results that wait for their turn
+_OWN_CLUSTER = {
+    "distributed.scheduler.http.routes": [],  # the HTTP servers start even without a dashboard
+    "distributed.worker.http.routes": [],
+    "distributed.worker.memory.target": False,  # sums without noise must not spill to disk
+    "distributed.worker.memory.spill": False,
+    "distributed.worker.profile.enabled": False,
+    "distributed.diagnostics.nvml": False,
+    "distributed.admin.tick.interval": "1s",
+    "distributed.nanny.pre-spawn-environ.MALLOC_TRIM_THRESHOLD_": None,  # the default maps each temporary array again
+}
+
+
+class Cluster:
+    """A connection to the site's scheduler, or to workers that it starts; raises ClusterError.
+
+    Args:
+        folder: the base of the paths in `settings`.
+        scratch: the root of the scratch folders.
+    """
+
+    def __init__(self, settings: DaskSettings, folder: Path, scratch: Path) -> None:
+        self._settings = settings
+        with self._explaining_failures(), ExitStack() as stack:
+            address: Any = settings.scheduler or stack.enter_context(_start_workers(settings, scratch))
+            security = _read_security(settings, folder) if settings.uses_tls else None
+            self.client = Client(
+                address, security=security, timeout=settings.timeout, set_as_default=False, direct_to_workers=False
+            )
+            stack.callback(self.client.close)
+            self._resources = stack.pop_all()
+        log.info("summing blocks on the Dask cluster at %s", self.client.scheduler.address)
+
+    def close(self) -> None:
+        """Disconnect, and stop the workers that were started."""
+        with suppress(OSError, RuntimeError):  # the scheduler is gone, or Python is exiting
+            self._resources.close()
+
+    def map(self, function: Callable[[Item], Result], items: Sequence[Item]) -> Iterator[Result]:
+        """Yield one result per item, in order. Dask repeats a lost worker's tasks, and anything else is an error."""
+        with self._explaining_failures():
+            workers, own = self._check_workers(), describe_software()
+            # Without TLS, a worker that joins later from another machine must get no task.
+            is_encrypted = self._settings.uses_tls or self._settings.scheduler is None
+            hosts = None if is_encrypted else list({urlsplit(address).hostname for address in workers})
+            futures = (self.client.submit(run_task, own, function, item, pure=False, workers=hosts) for item in items)
+            waiting = deque(islice(futures, _TASKS_PER_THREAD * sum(workers.values())))
+            while waiting:
+                result = self._wait_for(waiting.popleft())
+                waiting.extend(islice(futures, 1))
+                yield result
+
+    def _check_workers(self) -> dict[str, int]:
+        """Return the threads of each worker, by its address."""
+        workers = self._wait_for_workers()
+        for address in workers:
+            if not is_protected(address):
+                raise ClusterError(
+                    f"the Dask worker {address} is beyond loopback and has no TLS, but partial sums have no noise. "
+                    f"Nothing was sent: start the cluster with TLS, or every process with --host {_LOOPBACK}"
+                )
+        for address, version in self.client.run(resolve_name, "fedbucket:__version__", on_error="return").items():
+            if version != __version__ and not isinstance(version, OSError):  # that worker has just died
+                found = f"fedbucket {version}" if isinstance(version, str) else "no fedbucket"
+                raise _describe_mismatch(f"the Dask worker {address}", found, f"fedbucket {__version__}")
+        return workers
+
+    def _wait_for_workers(self) -> dict[str, int]:
+        if self.client.status != "running":
+            raise ConnectionError("the scheduler is gone")
+        while not (workers := self.client.nthreads()):
+            self.client.wait_for_workers(1, timeout=self._settings.timeout)
+        return dict(workers)
+
+    def _wait_for(self, future: Any) -> Any:
+        while True:
+            try:
+                return future.result(timeout=self._settings.timeout)
+            except TimeoutError:
+                if future.done():
+                    return future.result()
+                self._check_workers()
+
+    @contextmanager
+    def _explaining_failures(self) -> Iterator[None]:
+        name = f"the Dask cluster at {self._settings.scheduler or _LOOPBACK}"
+        try:
+            yield
+        except BlockLost as error:
+            raise BlockLost(f"{error}. Every Dask worker needs that folder, under the same path and user") from error
+        except (FedbucketError, MemoryError):
+            raise
+        except Exception as error:  # Dask's errors have no common base
+            causes = {KilledWorker: "workers died repeatedly, perhaps out of memory", CancelledError: "it was stopped"}
+            cause = next((text for kind, text in causes.items() if isinstance(error, kind)), f"{error!r}")
+            raise ClusterError(
+                f"{name} gave no result: {cause}. Nothing was sent. Check its scheduler and workers, or remove [dask] "
+                "from client.toml to sum in the client"
+            ) from error
+
+
+def describe_software() -> str:
+    """Return what must be equal on all workers, so that a row's contribution does not depend on who computes it."""
+    return f"fedbucket {__version__} with NumPy {np.__version__} on {platform.machine()}"
+
+
+def run_task(expected: str, function: Callable[[Item], Result], item: Item) -> Result:
+    """Run on a worker. Every task compares versions, because workers may join at any time."""
+    if describe_software() != expected:
+        raise _describe_mismatch("a Dask worker", describe_software(), expected)
+    return function(item)
+
+
+def _describe_mismatch(worker: str, found: str, expected: str) -> ClusterError:
+    return ClusterError(
+        f"{worker} has {found}, and the client has {expected}. Nothing was sent: install the same versions on all"
+    )
+
+
+def _read_security(settings: DaskSettings, folder: Path) -> Security:
+    names = {
+        "tls_ca_file": settings.tls_ca_file,
+        "tls_client_cert": settings.tls_cert,
+        "tls_client_key": settings.tls_key,
+    }
+    files = {option: str(folder / name) for option, name in names.items() if name}
+    for file in files.values():
+        if not Path(file).is_file():
+            raise ClusterError(f"{file}: no such file, but [dask] in client.toml names it")
+    return Security(require_encryption=True, **files)
+
+
+@contextmanager
+def _start_workers(settings: DaskSettings, scratch: Path) -> Iterator[LocalCluster]:
+    """Yield a cluster with temporary certificates, so that other users of this machine cannot run code on it."""
+    with (
+        temporary_folder(scratch) as folder,
+        dask.config.set({**_OWN_CLUSTER, "temporary-directory": str(folder)}),
+        LocalCluster(
+            n_workers=settings.workers,
+            threads_per_worker=1,
+            processes=True,
+            memory_limit=0,
+            security=True,
+            host=_LOOPBACK,
+            dashboard_address=None,
+            scheduler_kwargs={"dashboard": False, "dashboard_address": f"{_LOOPBACK}:0"},
+            silence_logs=logging.CRITICAL,
+        ) as cluster,
+    ):
+        yield cluster

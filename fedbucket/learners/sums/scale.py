@@ -1,0 +1,62 @@
+"""Whether a study can run on a table beyond memory. Only settings and the number of all rows decide that."""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from fedbucket.client.table_choice import describe_other_person
+from fedbucket.exchange.notices import Notice
+from fedbucket.exchange.settings import ClientSettings, FederationSettings
+from fedbucket.learners.sums.plans import learner_of
+from fedbucket.tables import limits
+from fedbucket.tables.blocks.size import count_rows, is_large
+from fedbucket.tables.parsing import count_rows_in_memory, refuse_too_many_rows
+from fedbucket.tables.verdict import skipping_malformed
+from fedbucket.wording import SPACE, series
+
+_IN_FUNCTION = "a cloud function has no disk for blocks; run the client as a job (`fedbucket client job`) instead"
+
+
+def find_block_obstacle(settings: FederationSettings, client: ClientSettings, is_function: bool = False) -> str | None:
+    """Return why a client must hold a study's whole table in memory, as a clause; None if it can use blocks."""
+    table = settings.table
+    if table is None or not settings.uses_sums or table.encoder is not None:
+        return "its model is not fitted from sums over columns"
+    if table.version == 1:
+        return "blocks need `version = 2` in [table]"
+    learner = learner_of(settings)
+    if not learner.adds_up:
+        return learner.needs_all_rows
+    # The parent could otherwise name a coarse column, whose "persons" do not fit into memory. A trial has no parent.
+    if table.person is not None and client.person is None and client.state is not None:
+        return f"blocks by person need the site's own declaration; set `person` to {table.person!r} in client.toml"
+    return describe_other_person(client, settings) or (_IN_FUNCTION if is_function else None)
+
+
+def judge_size(
+    source: str | Path, settings: FederationSettings, client: ClientSettings, is_function: bool = False
+) -> Notice | None:
+    """Return a warning if a large table must be held in memory; raises LimitExceeded if it is beyond its limit."""
+    table = settings.table
+    if table is None or table.version == 1 or table.encoder or not is_large(source, len(table.read_columns)):
+        return None
+    obstacle, rows, columns = find_block_obstacle(settings, client, is_function), count_rows(source), table.read_columns
+    most = count_rows_in_memory(len(columns)) if obstacle else limits.MAX_ROWS
+    if rows > most:
+        remedy = f"this study holds all rows in memory, because {obstacle}"
+        refuse_too_many_rows(skipping_malformed(source), columns[0], most, remedy)
+    if obstacle is None:
+        return None
+    return Notice("in-memory", "This study holds the whole table in memory.", f"That is because {obstacle}.")
+
+
+def warn_of_samples(shares: Mapping[str, float]) -> list[Notice]:
+    """Return a warning if baselines were fitted on a sample. `shares` are by whose rows they are of."""
+    sampled = [f"{100 * share:.2g}{SPACE}% for {name}" for name, share in shares.items() if share < 0.995]
+    sampled += [f"almost all for {name}" for name, share in shares.items() if 0.995 <= share < 1]
+    if not sampled:
+        return []
+    detail = (
+        f"The share of the training rows is {series(sampled)}. On all rows they could be better, so gains over them "
+        "may be overstated. The federated model uses every training row, and all scores every held-out row."
+    )
+    return [Notice("sampled-baselines", "The models for comparison were fitted on a sample.", detail)]

@@ -1,0 +1,163 @@
+"""Blocks on real Dask processes, all on loopback."""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import psutil
+import pytest
+from distributed import Security
+
+from fedbucket.client import dask_cluster
+from fedbucket.client.blocks import close_clusters
+from fedbucket.client.dask_cluster import Cluster
+from fedbucket.exchange.errors import BlockLost, ClusterError, SettingsError
+from fedbucket.learners.sums.table_sums import TableSums
+from tests.imports import ROOT
+from tests.support.blocks import client_with, sum_round, use_tiny_blocks, visits, write_parts
+from tests.support.dask_tasks import KillOnce, describe_worker
+from tests.support.tables import NUMERIC, schema, table_settings
+
+SETTINGS = table_settings(table=schema({"age": NUMERIC, "months": NUMERIC}, holdout="secret", method=2))
+FIT = SETTINGS.total_rounds - 3
+LOOPBACK = ["--host", "127.0.0.1", "--no-dashboard", "--dashboard-address", "127.0.0.1:0"]
+
+
+class Processes(ExitStack):
+    """A `dask scheduler` and its `dask worker`s."""
+
+    def __init__(self, folder, options=()):
+        super().__init__()
+        self._folder, self._options = folder, options
+
+    def start_scheduler(self):
+        file, deadline = self._folder / "scheduler.json", time.monotonic() + 300
+        self.scheduler = self._start("scheduler", "--port", "0", "--scheduler-file", file)
+        while not (file.exists() and file.read_text().endswith("}")):
+            assert self.scheduler.poll() is None
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
+        self.address = json.loads(file.read_text())["address"]
+
+    def start_worker(self):
+        return self._start("worker", self.address, "--nthreads", "1", "--no-nanny", "--local-directory", self._folder)
+
+    def _start(self, *arguments):
+        command = [sys.executable, "-m", "dask", *arguments, *LOOPBACK, *self._options]
+        process = self.enter_context(subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(ROOT)}))
+        self.callback(process.kill)
+        return process
+
+
+@pytest.fixture
+def root(monkeypatch, tmp_path):
+    yield use_tiny_blocks(monkeypatch, tmp_path)
+    close_clusters()
+
+
+@pytest.fixture
+def source(root, tmp_path):
+    return write_parts(tmp_path / "site", visits(rows=3000))
+
+
+def sum_with(source, **settings):
+    """Build the blocks, and return the bytes of a fitting round."""
+    return sum_round(TableSums(client_with(source, **settings), source.parent, None), SETTINGS, FIT).tobytes()
+
+
+def killing(monkeypatch, marker, process=None):
+    """Let the next task kill a process, by default its own worker."""
+    original = Cluster.map
+    monkeypatch.setattr(Cluster, "map", lambda own, call, items: original(own, KillOnce(call, marker, process), items))
+
+
+@pytest.mark.lengthy
+def test_any_workers_give_the_same_bytes_and_no_loss_gives_a_partial_sum(source, root, tmp_path, monkeypatch):
+    expected = sum_with(source)
+    with Processes(tmp_path) as processes:
+        processes.start_scheduler()
+        workers, dask = [processes.start_worker()], {"scheduler": processes.address, "timeout": 300}
+        assert sum_with(source, dask=dask) == expected
+
+        workers.append(processes.start_worker())
+        own = client_with(source, dask=dask)
+        observer = Cluster(own.dask, tmp_path, root)
+        observer.client.wait_for_workers(2, timeout=300)
+        with monkeypatch.context() as patch:
+            patch.setattr(observer.client, "nthreads", lambda: {"tcp://worker.invalid:1": 1})
+            with pytest.raises(ClusterError, match="has no TLS"):
+                next(observer.map(abs, [1]))
+        observer.close()
+        learn = TableSums(own, tmp_path, None)
+        assert sum_round(learn, SETTINGS, FIT).tobytes() == expected
+
+        with monkeypatch.context() as patch:
+            killing(patch, tmp_path / "worker-killed")
+            assert sum_round(learn, SETTINGS, FIT).tobytes() == expected
+        assert int((tmp_path / "worker-killed").read_text()) in [worker.pid for worker in workers]
+
+        block = max(root.rglob("*.block"))
+        block.write_bytes(bytes(block.stat().st_size))
+        with pytest.raises(BlockLost):
+            sum_round(learn, SETTINGS, FIT)
+        assert sum_round(learn, SETTINGS, FIT).tobytes() == expected
+
+        for name, other in [("__version__", "0.0.1"), ("describe_software", lambda: "another processor")]:
+            with monkeypatch.context() as patch:
+                patch.setattr(dask_cluster, name, other)
+                with pytest.raises(ClusterError, match="the same versions"):
+                    sum_round(learn, SETTINGS, FIT)
+
+        killing(monkeypatch, tmp_path / "scheduler-killed", processes.scheduler.pid)
+        with pytest.raises(ClusterError, match="Nothing was sent"):
+            sum_round(learn, SETTINGS, FIT)
+
+
+@pytest.mark.lengthy
+def test_a_named_scheduler_is_reached_with_tls(source, tmp_path):
+    security, cert, key = Security.temporary(), tmp_path / "cert.pem", tmp_path / "key.pem"
+    cert.write_text(security.tls_client_cert)
+    key.write_text(security.tls_client_key)
+    options = ["--protocol", "tls", "--tls-ca-file", cert, "--tls-cert", cert, "--tls-key", key]
+    with Processes(tmp_path, options) as processes:
+        processes.start_scheduler()
+        processes.start_worker()
+        dask = {"scheduler": processes.address, "tls_ca_file": cert.name, "tls_cert": cert.name, "tls_key": key.name}
+        assert sum_with(source, dask=dask) == sum_with(source)
+        close_clusters()
+
+
+@pytest.mark.lengthy
+def test_local_workers_use_tls_on_loopback_without_a_dashboard_or_spilling(root):
+    cluster = Cluster(client_with("unused", dask={"workers": 1}).dask, Path(), root)
+    try:
+        (worker,) = cluster.map(describe_worker, [None])
+        sockets = psutil.Process(worker["pid"]).net_connections()
+        assert {each.laddr.ip for each in sockets} == {"127.0.0.1"}
+        assert cluster.client.scheduler.address.startswith("tls://127.0.0.1:")
+        assert (worker["storage"], worker["routes"]) == ("dict", [])
+    finally:
+        cluster.close()
+    assert not psutil.pid_exists(worker["pid"])
+    assert list(root.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("dask", "problem"),
+    [
+        ({"scheduler": "tcp://192.0.2.1:8786"}, "needs TLS"),
+        ({"scheduler": "tcp://0.0.0.0:8786"}, "needs TLS"),
+        ({"scheduler": "tcp://127.0.0.1.invalid:8786"}, "needs TLS"),
+        ({"scheduler": "cluster.invalid:8786"}, "expected tls://"),
+        ({"scheduler": "tls://cluster.invalid:8786"}, "needs tls_ca_file"),
+        ({"scheduler": "tcp://127.0.0.1:8786", "tls_cert": "cert.pem"}, "need a scheduler at tls://"),
+        ({"scheduler": "tcp://127.0.0.1:8786", "workers": 2}, "either"),
+    ],
+)
+def test_unsafe_settings_are_refused_when_they_are_read(dask, problem):
+    with pytest.raises(SettingsError, match=problem):
+        client_with("unused", dask=dask)

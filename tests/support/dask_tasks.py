@@ -1,0 +1,27 @@
+"""What tests run on Dask workers."""
+
+import os
+import signal
+from contextlib import suppress
+
+import dask
+from distributed import get_worker
+
+
+class KillOnce:
+    """A task whose first call kills a process, by default its own worker, and writes that id into `marker`."""
+
+    def __init__(self, call, marker, process):
+        self.call, self.marker, self.process = call, marker, process
+
+    def __call__(self, item):
+        with suppress(FileExistsError):
+            self.marker.touch(exist_ok=False)
+            self.marker.write_text(str(self.process or os.getpid()))
+            os.kill(self.process or os.getpid(), signal.SIGKILL)
+        return self.call(item)
+
+
+def describe_worker(_):
+    routes = dask.config.get("distributed.worker.http.routes")
+    return {"pid": os.getpid(), "storage": type(get_worker().data).__name__, "routes": routes}
