@@ -160,7 +160,7 @@ def test_min_rows_and_warnings_cover_the_whole_site(study, source, name, person)
 def test_a_cell_is_refused_by_its_size_in_all_blocks(study, source):
     settings = study("exact GLM of few events")
     assert sum_round(TableSums(client_with(source, min_rows=3), Path(), None), settings).any()
-    with pytest.raises(TaskError, match="three.rows with rare"):
+    with pytest.raises(TaskError, match=r"three.rows with rare"):
         sum_round(TableSums(client_with(source, min_rows=4), Path(), None), settings)
 
 
