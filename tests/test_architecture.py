@@ -371,6 +371,7 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.tables.site_files",
         "fedbucket.tables.site_split",
     ),
+    "dask": ("fedbucket.client.dask_cluster",),
     "sklearn": ("fedbucket.interactive.estimators",),
     "sql": (
         "fedbucket.extraction.columns",
