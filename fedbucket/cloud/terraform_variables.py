@@ -147,6 +147,17 @@ def job_variables(
     return {"job": job | {"image": name, "registry": {"id": resource, "server": server}}}
 
 
+def scratch_variables(record: Record, variables: Mapping[str, Any], gib: int | None) -> dict[str, Any]:
+    """Return the variable `job` with a scratch disk, which 0 removes and None keeps as it is; raises SettingsError."""
+    if gib is None:
+        return {}
+    if record.cloud != "gcp":
+        raise SettingsError("--job-scratch", ["applies only to Google Cloud: a job in Azure already has a disk"])
+    if not variables.get("job"):
+        raise SettingsError("--job-scratch", ["applies only to a job: add --job IMAGE"])
+    return {"job": variables["job"] | {"scratch_gib": gib or None}}
+
+
 def _check(option: str, value: str | None, pattern: str, expected: str) -> str:
     if value is None or not re.fullmatch(pattern, value):
         raise SettingsError(option, [f"expected {expected}, got {value or 'nothing'}"])

@@ -10,7 +10,13 @@ import click
 from fedbucket.cloud.member_package import add_encoder_requirements, add_tasks, build_package, undoing_on_error
 from fedbucket.cloud.terraform_cards import check_parent_card, describe_identity
 from fedbucket.cloud.terraform_root import Record, Root
-from fedbucket.cloud.terraform_variables import data_variables, job_variables, merge_variables, require_one_data_bucket
+from fedbucket.cloud.terraform_variables import (
+    data_variables,
+    job_variables,
+    merge_variables,
+    require_one_data_bucket,
+    scratch_variables,
+)
 from fedbucket.commands.cloud_options import CloudOptions
 from fedbucket.consortium.joining import Draft
 from fedbucket.exchange.errors import SettingsError
@@ -33,6 +39,7 @@ def plan_root(
     existing = root.read_variables()
     variables = merge_variables(record, existing, options.placement, settings.id, os.urandom, root.may_hold_storage)
     variables |= job_variables(record, existing, options.job, options.registry)
+    variables |= scratch_variables(record, variables, options.job_scratch)
     require_one_data_bucket(settings)
     return variables | data_variables(record, settings.data, settings.encoder), card
 

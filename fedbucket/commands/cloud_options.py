@@ -41,6 +41,12 @@ PLACEMENT = (
 JOB = (
     click.option("--job", metavar="IMAGE", help="Cloud: train in a container job with this image; '' ends that."),
     click.option("--registry", metavar="ID", help="Azure: the resource id of that image's container registry."),
+    click.option(
+        "--job-scratch",
+        type=click.IntRange(min=0),
+        metavar="GIB",
+        help="Google Cloud: give the job a disk of this size for a large table; 0 removes it.",
+    ),
 )
 
 
@@ -64,6 +70,7 @@ class CloudOptions:
     libraries: Path | None = None
     encoders: bool = False
     timer_region: str | None = None
+    job_scratch: int | None = None
 
     @property
     def placement(self) -> Placement:

@@ -405,3 +405,13 @@ PLANS = {  # by party: what the mocks lack, and what the plan must show
 def test_a_region_that_may_have_cloud_scheduler_is_not_refused(caplog):
     require_scheduler("europe-west9")
     assert "--timer-region" in caplog.text
+
+
+def test_a_job_keeps_its_scratch_disk_until_it_is_removed(parties):
+    options = f"{GCP} --job-scratch 20"
+    assert "add --job" in join(parties, "lyon", options, 1, "disk")
+    join(parties, "lyon", f"{options} --job registry.example/client:1", folder="disk")
+    join(parties, "lyon", f"{GCP} --job registry.example/client:2", folder="disk")
+    assert variables(parties, "disk")["job"] == {"image": "registry.example/client:2", "scratch_gib": 20}
+    join(parties, "lyon", f"{GCP} --job-scratch 0", folder="disk")
+    assert variables(parties, "disk")["job"]["scratch_gib"] is None

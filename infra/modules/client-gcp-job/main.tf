@@ -5,6 +5,7 @@ locals {
   # An execution polls until the next one is due, and stops a minute before its own time limit.
   interval_minutes = try(tonumber(regex("^[*]/([0-9]+) ", var.schedule)[0]), 60 * regex("^[0-9]+ [*]/([0-9]+) ", var.schedule)[0], can(regex("^[0-9]+ [*] ", var.schedule)) ? 60 : startswith(var.schedule, "* ") ? 1 : 30)
   poll_seconds     = max(0, floor(min(60 * local.interval_minutes, var.hours * 3600 - 60)))
+  scratch_paths    = var.scratch_gib == null ? [] : ["/scratch"]
 }
 
 resource "google_cloud_run_v2_job" "this" {
@@ -13,6 +14,7 @@ resource "google_cloud_run_v2_job" "this" {
   name                = var.name
   deletion_protection = false # the job has no state: checkpoints are in private state
   labels              = var.labels
+  launch_stage        = var.scratch_gib == null ? null : "BETA" # for the disk
 
   template {
     template {
@@ -44,11 +46,37 @@ resource "google_cloud_run_v2_job" "this" {
             }
           }
         }
+        dynamic "env" {
+          for_each = local.scratch_paths
+          content {
+            name  = "FEDBUCKET_SCRATCH"
+            value = env.value
+          }
+        }
+        dynamic "volume_mounts" {
+          for_each = local.scratch_paths
+          content {
+            name       = "scratch"
+            mount_path = volume_mounts.value
+          }
+        }
         resources {
           limits = merge(
             { cpu = tostring(var.cpu), memory = "${var.memory_gib}Gi" },
             var.gpu ? { "nvidia.com/gpu" = "1" } : {},
           )
+        }
+      }
+
+      # Any other file counts as memory. Cloud Run deletes the disk when the task ends or crashes.
+      dynamic "volumes" {
+        for_each = var.scratch_gib[*]
+        content {
+          name = "scratch"
+          empty_dir {
+            medium     = "DISK"
+            size_limit = "${volumes.value}Gi"
+          }
         }
       }
 

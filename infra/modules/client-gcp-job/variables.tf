@@ -46,6 +46,16 @@ variable "memory_gib" {
   default     = 16
 }
 
+variable "scratch_gib" {
+  description = "Size in GiB of an ephemeral disk for a large table's copy and blocks; null for none, so that they count as memory."
+  type        = number
+  default     = null
+  validation {
+    condition     = var.scratch_gib == null ? true : var.scratch_gib >= 1 && var.scratch_gib == floor(var.scratch_gib)
+    error_message = "Expected a whole number of GiB, such as 10, or null for no disk."
+  }
+}
+
 variable "cpu" {
   description = "vCPUs. A GPU needs at least 4, and 16 GiB."
   type        = number

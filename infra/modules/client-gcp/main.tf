@@ -108,6 +108,7 @@ module "job" {
   gpu             = var.job.gpu
   hours           = var.job.hours
   memory_gib      = var.job.memory_gib
+  scratch_gib     = var.job.scratch_gib
   cpu             = var.job.cpu
   schedule        = var.job.schedule
   labels          = var.labels

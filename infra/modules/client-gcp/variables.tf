@@ -150,14 +150,15 @@ variable "cpu" {
 }
 
 variable "job" {
-  description = "Train in a job instead of the functions, for long runs or a GPU: the image built from the repository's `Dockerfile`. Each start on `schedule` is billed for at least one minute, even without work. null for the functions."
+  description = "Train in a job instead of the functions, for long runs or a GPU: the image built from the repository's `Dockerfile`. Each start on `schedule` is billed for at least one minute, even without work. `scratch_gib` adds a disk for a large table. null for the functions."
   type = object({
-    image      = string
-    gpu        = optional(bool, false)
-    hours      = optional(number, 12)
-    memory_gib = optional(number, 16)
-    cpu        = optional(number, 4)
-    schedule   = optional(string, "*/30 * * * *")
+    image       = string
+    gpu         = optional(bool, false)
+    hours       = optional(number, 12)
+    memory_gib  = optional(number, 16)
+    cpu         = optional(number, 4)
+    schedule    = optional(string, "*/30 * * * *")
+    scratch_gib = optional(number)
   })
   default = null
 }

@@ -106,3 +106,34 @@ run "polling_ends_before_the_time_limit" {
     error_message = "Expected polling to end a minute before the limit."
   }
 }
+
+run "there_is_no_disk_by_default" {
+  command = plan
+  assert {
+    condition     = length(google_cloud_run_v2_job.this.template[0].template[0].volumes) == 0 && !contains([for each in google_cloud_run_v2_job.this.template[0].template[0].containers[0].env : each.name], "FEDBUCKET_SCRATCH")
+    error_message = "Expected neither a volume nor its variable."
+  }
+}
+
+run "the_scratch_folder_is_on_a_disk" {
+  command = plan
+  variables {
+    scratch_gib = 10
+  }
+  assert {
+    condition     = google_cloud_run_v2_job.this.template[0].template[0].volumes[0].empty_dir[0] == { medium = "DISK", size_limit = "10Gi" }
+    error_message = "Expected a disk: the default medium is memory."
+  }
+  assert {
+    condition     = one([for each in google_cloud_run_v2_job.this.template[0].template[0].containers[0].env : each.value if each.name == "FEDBUCKET_SCRATCH"]) == google_cloud_run_v2_job.this.template[0].template[0].containers[0].volume_mounts[0].mount_path
+    error_message = "Expected the client to write where the disk is mounted."
+  }
+}
+
+run "an_empty_disk_is_refused" {
+  command = plan
+  variables {
+    scratch_gib = 0
+  }
+  expect_failures = [var.scratch_gib]
+}
