@@ -32,6 +32,7 @@ from fedbucket.extras import require_extra
 from fedbucket.files import replacing
 from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.learners.site import SiteAccess
+from fedbucket.learners.sums.scale import judge_size
 from fedbucket.operations.agreed_settings import find_agreed_settings, find_task_file
 from fedbucket.operations.preflight import run_preflight
 from fedbucket.operations.table_check import check_table, describe_findings, describe_verdict
@@ -126,6 +127,7 @@ def _check_table(
     folder = client.resolve().parent
     key = preview_holdout_key(settings, own)
     source = client_source(folder, own, cache)
+    size = judge_size(source, settings, own)
     is_private = settings.guarantee is not None
     fitness = assess(source, settings.table, is_private, holdout_key=key)
     for _ in range(2 * fix):  # another encoding can reveal more columns
@@ -140,7 +142,7 @@ def _check_table(
     site = (
         open_site(settings, SiteAccess(own, folder, cache, holdout_key=key), task) if is_tried or task is None else None
     )
-    findings = check_table(fitness, own, settings, site)
+    findings = check_table(fitness, own, settings, site, size)
     preflight = run_preflight(own, folder, settings, task, cache) if findings.fits else None
     fits = findings.fits and not (preflight and preflight.outcome == "refused")
     found = findings.to_json() | {"fits": fits, "preflight": preflight and preflight.to_json()}

@@ -1,6 +1,7 @@
 """`fedbucket client personalize`."""
 
 import json
+import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
@@ -34,6 +35,7 @@ from fedbucket.results.scores import gains
 from fedbucket.runs.client_buckets import find_federation
 from fedbucket.runs.folder import RunFolder
 from fedbucket.runs.lookup import parent_bucket, recorded, run_path
+from fedbucket.tables.progress import show_reading
 
 
 class _Federation(NamedTuple):
@@ -64,7 +66,7 @@ def command(client: Path, federation: str | None, run: str | None, out: Path | N
 
     The result is not covered by differential privacy: protect it like the data.
     """
-    with plain_errors(after="no model was written"), TemporaryDirectory() as cache:
+    with plain_errors(after="no model was written"), show_reading(sys.stderr), TemporaryDirectory() as cache:
         own, settings, model, holdout_key = _open(client, federation, run)
         folder = client.resolve().parent
         out = out or locate_model(folder, settings.name, own.id)
@@ -115,6 +117,8 @@ def _to_json(federation: str, result: Personalization, out: Path) -> dict[str, A
         "strength": result.model.strength,
         "training_rows": result.model.rows,
         "refitted_rows": result.refitted.rows if result.refitted else None,
+        "sampled_share": result.sampled_share,
+        "notices": [notice.to_json() for notice in result.notices],
         "held_out_rows": scores["federated"].rows if scores else 0,
         "metrics": {model: each.metrics for model, each in scores.items()},
         "gains": {name: each.model_dump() for name, each in gain.items()},
@@ -131,4 +135,5 @@ def _describe(federation: str, result: Personalization, out: Path) -> str:
     else:
         lines.append("not evaluated: the client has no held-out rows")
     lines += wrap(result.refit_note) if result.refitted else []
+    lines += [line for notice in result.notices for line in wrap(notice.line)]
     return visible("\n".join([*lines, f"privacy: {NOT_COVERED}", f"model: {out}"]))

@@ -23,13 +23,17 @@ from fedbucket.exchange.statement import NOT_NOISED
 from fedbucket.exchange.weights.layout import layout_of
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.site import SiteAccess
+from fedbucket.learners.sums.scale import judge_size
 from fedbucket.operations.preflight import Outcome, Preflight, run_preflight
 from fedbucket.operations.start import count_initial_weights, first_model
 from fedbucket.operations.table_check import check_table, describe_counts
+from fedbucket.tables.blocks.size import count_rows
 from fedbucket.tables.file_section import place_headings
 from fedbucket.tables.fitness import assess
+from fedbucket.tables.parsing import count_rows_in_memory
 from fedbucket.tables.repeats import find_repeats
 from fedbucket.tables.sources import declaration_of, locate_columns, read_names
+from fedbucket.tables.streaming import needs_streaming
 from fedbucket.tables.verdict import judge_table
 from fedbucket.wording import full_stop, sentence
 
@@ -95,8 +99,10 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
             preflight = run_preflight(client, folder, settings, task_path, Path(cache), is_table_judged=True)
         is_read = checks.data in {"fits", "unchecked"}
         repeats = _warn_of_repeats(client, folder, settings, Path(cache)) if is_read else []
+        is_in_cloud = checks.data == "fits" and is_deployed(member, settings.name)
+        limits = _warn_of_functions(client_source(folder, client, Path(cache)), settings) if is_in_cloud else []
     details = [*checks.details, *(preflight.describe() if preflight else ())]
-    notices = [*checks.notices, *repeats, *(_list_task_notices(preflight) if preflight else ())]
+    notices = [*checks.notices, *repeats, *limits, *(_list_task_notices(preflight) if preflight else ())]
     weights = _count_proposed_weights(member, settings)
     if weights is None and preflight and preflight.outcome == "passed":
         weights = _count_task_weights(settings, task_path)
@@ -151,11 +157,12 @@ def _check_data(
     try:
         key = preview_holdout_key(settings, client)
         source = client_source(folder, client, cache)
+        size = judge_size(source, settings, client)
         has_code = task_path is not None or settings.uses_sums
         site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task_path) if has_code else None
         judge = judge_table if settings.guarantee else assess
         fitness = judge(source, settings.table, holdout_key=key)
-        found = check_table(fitness, client, settings, site)
+        found = check_table(fitness, client, settings, site, size)
         _require_declared_person(client, settings.table, source)
     except (StoreError, OSError) as error:
         return _refuse("unreadable", str(error))
@@ -183,6 +190,19 @@ def _list_task_notices(preflight: Preflight) -> Sequence[Notice]:
     if preflight.outcome == "refused":
         return [Notice("data-unfit", "The task failed its trial on the local data.", reason)]
     return [Notice("data-unchecked", "The task was not tried on the local data.", sentence(reason))]
+
+
+def _warn_of_functions(source: str, settings: FederationSettings) -> list[Notice]:
+    """Return a notice for a table that only a job can read. An approver cannot see which of the two is deployed."""
+    table = settings.table
+    if table is None or not needs_streaming(source, table):
+        return []
+    most = count_rows_in_memory(len(table.read_columns))
+    if count_rows(source) <= most:
+        return []
+    detail = f"A function holds at most {most:,} rows of this study's columns."
+    remedy = "Unless your client already runs as a job, deploy one with `fedbucket join --job IMAGE`."
+    return [Notice("in-memory", "The table is too large for a cloud function.", detail, remedy)]
 
 
 def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationSettings, cache: Path) -> list[Notice]:

@@ -97,6 +97,7 @@ NoteCode = Literal[
     "counting",
     "one-site",
     "new-table",
+    "sampled-proposal",
     "task-remark",
 ]
 """How to read an answer, or what a command has found. A sound study can have these."""

@@ -8,6 +8,7 @@ from fedbucket.deployment.sites import open_agreed_site
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import FedbucketError, InvalidTensorFile, NotFound, SettingsError, TaskError
 from fedbucket.exchange.model_file import PERSONALIZED
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
 from fedbucket.exchange.settings.models import MODELS
@@ -20,6 +21,7 @@ from fedbucket.learners.site import SiteAccess
 from fedbucket.results.comparison import BEST_ALONE
 from fedbucket.results.scores import Scores
 from fedbucket.runs.lookup import require_newest_model
+from fedbucket.wording import percent
 
 
 @dataclass(frozen=True)
@@ -30,19 +32,33 @@ class Personalization:
         file: the model as a safetensors file.
         scores: of "federated", "personalized" and, for a table, "best_alone" on the held-out rows; empty without any.
         refitted: the model in `file`, if that was fitted again with the held-out rows.
+        sampled_share: the share of the site's rows that it was fitted on, which is below 1 for a large table.
     """
 
     model: Personalized
     file: bytes
     scores: dict[str, Scores]
     refitted: Personalized | None = None
+    sampled_share: float = 1.0
+
+    @property
+    def notices(self) -> list[Notice]:
+        """What a person must know about the fit."""
+        if self.sampled_share == 1:
+            return []
+        sentence = f"The table is large, so the model was personalised on a sample of {percent(self.sampled_share)}."
+        detail = (
+            "Your own models were fitted on it too, and could be better on all rows. Scores use every held-out row."
+        )
+        return [Notice("sampled-baselines", sentence, detail)]
 
     @property
     def refit_note(self) -> str:
         """How the file differs from the evaluated model; empty if it does not."""
         if self.refitted is None:
             return ""
-        return f"The saved model was then fitted again on all {self.refitted.rows:,} rows: {self.refitted.strength}."
+        rows = "rows" if self.sampled_share == 1 else "sampled rows"
+        return f"The saved model was then fitted again on all {self.refitted.rows:,} {rows}: {self.refitted.strength}."
 
     def save(self, path: Path) -> None:
         """Write the file, for its owner alone."""
@@ -82,7 +98,7 @@ def personalize(
     best_alone = site.score_predictor(own.better) if own else None
     if best_alone is not None:
         scores[BEST_ALONE] = best_alone
-    return Personalization(personalized, file, scores, refitted)
+    return Personalization(personalized, file, scores, refitted, site.sampled_share)
 
 
 def refuse_unless_personalizable(settings: FederationSettings) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import ClientEntry, ClientSettings, FederationSettings, Numeric, Table
 from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.exchange.statement import NOT_NOISED
@@ -21,12 +22,17 @@ _SMALLEST_STEP = 10  # to which `join` rounds it up
 
 
 def check_table(
-    fitness: Fitness, client: ClientSettings, settings: FederationSettings, site: Site[Any] | None
+    fitness: Fitness,
+    client: ClientSettings,
+    settings: FederationSettings,
+    site: Site[Any] | None,
+    size: Notice | None = None,
 ) -> TableFindings:
     """Return the findings on a table.
 
     Args:
         site: tries the task's encoding of rows, and counts the rows of an exact sum; None skips that.
+        size: the warning of `judge_size`.
     """
     checked, table, entry = fitness.checked, settings.table, settings.entry(client.id)
     assert table is not None, "only a table has a schema"
@@ -40,6 +46,7 @@ def check_table(
         declared=entry.examples if entry else None,
         as_declared=entry is None or _is_as_declared(entry, checked, settings),
         notes=[*_describe_copies(checked, table), *_describe_quartiles(checked, table), *fitness.notes, *requirements],
+        input_notices=[size] if size else [],
     )
     if site is None or fitness.problems or checked.missing_columns:
         return findings
@@ -52,7 +59,7 @@ def check_table(
         usable_rows=usable,
         unreadable_files=site.list_unreadable_files(),
         cells=site.list_cells() if usable and settings.sends_exact_sums else [],
-        input_notices=site.list_input_warnings(),
+        input_notices=[*findings.input_notices, *site.list_input_warnings()],
         row_dependence=site.find_row_dependence() if checked.trained else None,
     )
 

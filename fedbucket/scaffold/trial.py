@@ -1,5 +1,6 @@
 """`fedbucket new --from`: write a federation with one client per data file, ready to run on this machine."""
 
+import shutil
 import tomllib
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -16,6 +17,7 @@ from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.scaffold import fill
 from fedbucket.scaffold.column_choice import narrow_columns
+from fedbucket.scaffold.large_tables import judge_sizes, note_sampling
 from fedbucket.scaffold.left_out import note_left_out_rows
 from fedbucket.scaffold.protection import (
     DEFAULT_EPSILON,
@@ -71,7 +73,11 @@ class Trial:
         """Create the folder, and return its files; raises SettingsError if it exists."""
         _require_new(self.folder)
         written = [*_write_files(self.folder, self.files), *write_keys(self.folder / "clients", self.private_keys)]
-        return written + self.sites.write_rows(self.folder)
+        try:
+            return written + self.sites.write_rows(self.folder)
+        except BaseException:  # such as a full disk; a study would run on the truncated tables
+            shutil.rmtree(self.folder, ignore_errors=True)
+            raise
 
     def write_draft(self) -> list[Path]:
         """Create the folder with only what `fedbucket start` reads; raises SettingsError if it exists."""
@@ -147,6 +153,37 @@ def draft_trial(
         proposal = note_left_out_rows(proposal, sources, checked)
         persons = proposal.persons if found.ids else None
         sites_per_person = count_sites_per_person(sites.sources, persons.column) if persons else 1
+        proposal, federation, private_keys = _draft_federation(
+            path, proposal, request, scope, epsilon, masked, clients, checked
+        )
+        settings = validate(FederationSettings, tomllib.loads(federation), str(path / "federation.toml"))
+        proposal = judge_sizes(note_sampling(proposal, sites, checked), settings, sources)
+    contents = {
+        "federation.toml": federation,
+        "local.toml": _format_local(proposal.table, found.rows_without_site, sites_per_person),
+    }
+    for client, source in sources.items():
+        proposal, declaration = _declare_file(proposal, client, source, checked[client])
+        data = toml_value(found.locate(client, path))
+        if sites.is_large and proposal.table.person:  # blocks by person need the site's own declaration
+            data += f"\nperson = {toml_value(proposal.table.person)}"
+        contents[f"clients/{client}.toml"] = format_client(settings, client, data) + declaration
+    encoded = {name: text.encode() for name, text in contents.items()} | request.files
+    rows = {client: each.rows for client, each in checked.items()}
+    return Trial(path, proposal, encoded, private_keys, found, rows, sites_per_person)
+
+
+def _draft_federation(
+    path: Path,
+    proposal: Proposal,
+    request: ModelRequest,
+    scope: Scope,
+    epsilon: float | None,
+    masked: bool | None,
+    clients: Mapping[str, str],
+    checked: Mapping[str, Checked],
+) -> tuple[Proposal, str, Mapping[str, str]]:
+    """Return the proposal as it suits the roster, its federation.toml, and the clients' private masking keys."""
     model = proposal.table.model
     epsilon = (epsilon or choose_epsilon(model)) if scope.is_private else None
     unit = choose_unit(scope.is_private and bool(proposal.table.person), model)
@@ -167,17 +204,7 @@ def draft_trial(
         table, notice = fallback
         proposal = replace(proposal, table=table, notices=(*proposal.notices, notice))
         federation = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
-    contents = {
-        "federation.toml": federation,
-        "local.toml": _format_local(table, found.rows_without_site, sites_per_person),
-    }
-    for client, source in sources.items():
-        proposal, declaration = _declare_file(proposal, client, source, checked[client])
-        data = toml_value(found.locate(client, path))
-        contents[f"clients/{client}.toml"] = format_client(settings, client, data) + declaration
-    encoded = {name: text.encode() for name, text in contents.items()} | request.files
-    rows = {client: each.rows for client, each in checked.items()}
-    return Trial(path, proposal, encoded, private_keys, found, rows, sites_per_person)
+    return proposal, federation, private_keys
 
 
 def _doubt_copies(proposal: Proposal, checked: Mapping[str, Checked]) -> Proposal:

@@ -68,13 +68,16 @@ class Detection:
         return self.declared.column(name).date_format or self.declared.date_format or agreed
 
 
-def detect(source: Source, table: Table | None = None, survey: Survey | None = None, least_cells: int = 1) -> Detection:
+def detect(
+    source: Source, table: Table | None = None, survey: Survey | None = None, least_cells: int = 1, files: int = 1
+) -> Detection:
     """Return how a file seems to be written; raises TaskError if it is malformed.
 
     Args:
         table: the agreed schema. Without one, all columns are examined.
         survey: of the agreed columns under the given declaration, if the caller has read the file already.
         least_cells: how many cells must show a decimal mark, a date format or an encoding before it counts.
+        files: as in `take_survey`.
     """
 
     def select(candidate: Source) -> list[str]:
@@ -84,7 +87,7 @@ def detect(source: Source, table: Table | None = None, survey: Survey | None = N
 
     proposed = detect_header(source, list(table.columns) if table else ())
     if survey is None or proposed.declared.model_dump() != source.declared.model_dump():
-        proposed, survey = survey_rows(proposed, select)
+        proposed, survey = survey_rows(proposed, select, files)
     detection = Detection(proposed, survey, least_cells=least_cells)
     detection.is_needed = proposed.declared.model_dump() != source.declared.model_dump()
     if table is None:

@@ -42,13 +42,6 @@ def warn_of_many(table: Table, checked: Sequence[Checked], incomplete: int, wher
     yield Notice("biased-exclusion", f"Many rows are left out{where}, which can bias the result.", detail, _REMEDY)
 
 
-def warn_of_dependence(table: Table, rows: Columns, usable: Columns, where: str = "") -> Iterator[Notice]:
-    """Yield a notice if the share of `rows` that is not `usable` differs strongly between outcomes."""
-    losses = OutcomeLosses(table)
-    losses.add(rows, usable)
-    return losses.warn(where)
-
-
 class OutcomeLosses:
     """The outcomes of all rows and of the usable ones, counted part by part."""
 

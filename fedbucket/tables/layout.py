@@ -94,23 +94,24 @@ def _has_number(row: list[str]) -> bool:
     return any(not math.isnan(parse_number(cell)) for cell in row)
 
 
-def survey_rows(source: Source, select: Callable[[Source], Sequence[str]]) -> tuple[Source, Survey]:
+def survey_rows(source: Source, select: Callable[[Source], Sequence[str]], files: int = 1) -> tuple[Source, Survey]:
     """Return the source with a declaration under which all its rows can be read, and their survey.
 
     Args:
         select: returns the columns to count.
+        files: as in `take_survey`.
 
     Raises:
         TaskError: the file is malformed under every declaration. The error is that of the given one.
     """
     try:
-        return source, take_survey(source, select(source))
+        return source, take_survey(source, select(source), files)
     except LimitExceeded:
         raise
     except TaskError:
         for other in _list_alternatives(source):
             with suppress(TaskError):
-                survey = take_survey(other, select(other))
+                survey = take_survey(other, select(other), files)
                 if _is_plausible(source.declared, other.declared, survey):
                     return other, survey
         raise

@@ -45,7 +45,7 @@ class Sites:
 
     def __init__(self, files: Sequence[str | Path]) -> None:
         self.files = list(files)
-        self.detections = [detect(Source.of(file, declaration_of(file))) for file in files]
+        self.detections = _detect_all([Source.of(file, declaration_of(file)) for file in files])
         for detection in self.detections:
             for name, (_, setting, guess) in detection.ambiguous.items():
                 detection.declare(name, **{setting: guess})
@@ -81,9 +81,7 @@ class Sites:
     @property
     def is_large(self) -> bool:
         """Whether the files together are too large to hold."""
-        surveys = [each.survey for each in self.detections]
-        most_rows = rows_within(limits.LARGE_VALUES, len(surveys[0].values))
-        return any(each.is_large for each in surveys) or sum(each.rows for each in surveys) > most_rows
+        return any(each.survey.is_large for each in self.detections)
 
     def values(self, name: str) -> list[Counter[str]]:
         """Return each file's counts of a column's texts."""
@@ -220,6 +218,18 @@ class Sites:
     def _locate(self, name: str) -> list[tuple[Detection, str]]:
         """Return each file's detection, with that file's spelling of a column's name."""
         return [(detection, names[name]) for detection, names in zip(self.detections, self._local_names, strict=True)]
+
+
+def _detect_all(sources: Sequence[Source]) -> list[Detection]:
+    """Detect each file's format. Files that are large together are all sampled evenly, and share one sample's size."""
+    detections: list[Detection] = []
+    for source in sources:
+        detections.append(detect(source))
+        most_rows = rows_within(limits.LARGE_VALUES, len(detections[0].survey.values))
+        if len(sources) > 1 and sum(each.survey.rows for each in detections) > most_rows:
+            done = {each.source: each for each in detections if each.survey.is_large}
+            return [done.get(each) or detect(each, files=len(sources)) for each in sources]
+    return detections
 
 
 def _choose_spellings(counts: Counter[str]) -> dict[str, str]:

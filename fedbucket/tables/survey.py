@@ -17,6 +17,7 @@ _MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
 _SAMPLE_ROWS = 100  # rows of each further block
 _LARGE_DISTINCT = 150_000  # distinct values that are kept of a large table, over all columns
 _FEWEST_KEPT, _MOST_KEPT = 3000, 20_000  # of these, per column
+_FEWEST_SAMPLED = 300  # per column and file, however many files there are
 
 
 @dataclass
@@ -29,6 +30,7 @@ class Survey:
         durations, categories: the columns that a typed file declares as such. Durations are counted in days.
         orders: by column, each order of levels that a part of the file declares.
         is_large: whether the table is. Each of its rows is then equally likely to be in a column's sample.
+        files: how many files share the size of that sample.
     """
 
     values: dict[str, Counter[str]]
@@ -40,6 +42,7 @@ class Survey:
     categories: set[str] = field(default_factory=set)
     orders: dict[str, set[tuple[str, ...]]] = field(default_factory=dict)
     is_large: bool = False
+    files: int = 1
     _rates: dict[str, float] = field(default_factory=dict)
     _random: Generator = field(default_factory=lambda: default_rng(0), compare=False)
     _present: dict[str, Counter[str]] = field(default_factory=dict)
@@ -74,7 +77,7 @@ class Survey:
             cells = cells.take(np.flatnonzero(self._random.random(len(cells)) < rate))
         self._count(name, cells)
         counts = self.values[name]
-        while len(counts) > np.clip(_LARGE_DISTINCT // len(self.values), _FEWEST_KEPT, _MOST_KEPT):
+        while len(counts) > self._limit_distinct(name):
             kept = self._random.binomial(np.array(list(counts.values())), 0.5).tolist()
             counts = Counter({text: rows for text, rows in zip(counts, kept, strict=True) if rows})
             rate /= 2
@@ -82,6 +85,11 @@ class Survey:
         if has_empty:  # however rare they are, the proposal must provide for them
             counts.setdefault("", 1)
         self.values[name], self._rates[name] = counts, rate
+
+    def _limit_distinct(self, name: str) -> int:
+        most = min(max(_LARGE_DISTINCT // len(self.values), _FEWEST_KEPT), _MOST_KEPT)
+        fewest = _FEWEST_SAMPLED if name in self.sampled else min(most, _MAX_DISTINCT)
+        return max(most // self.files, fewest)
 
     def _count(self, name: str, cells: RawColumn) -> None:
         counts = self.values[name]
@@ -115,11 +123,15 @@ class Survey:
         return numbers >= share * present.total() > 0
 
 
-def take_survey(source: Source, names: Sequence[str]) -> Survey:
-    """Read a table once and count the values of some columns; raises TaskError if it is malformed."""
-    survey = Survey({name: Counter() for name in names})
+def take_survey(source: Source, names: Sequence[str], files: int = 1) -> Survey:
+    """Read a table once and count the values of some columns; raises TaskError if it is malformed.
+
+    Args:
+        files: above 1, the table is one of so many that are large together.
+    """
+    survey = Survey({name: Counter() for name in names}, files=files)
     if names:
-        survey.is_large = is_large(source, len(names))
+        survey.is_large = files > 1 or is_large(source, len(names))
         for block in read_raw(source, names, survey.skipped):
             survey.add_block(block)
     return survey

@@ -9,11 +9,12 @@ import pytest
 
 from fedbucket.exchange.errors import ScratchError
 from fedbucket.exchange.settings import Table, validate
-from fedbucket.tables import spill
+from fedbucket.tables import limits, spill
 from fedbucket.tables.checking import check
 from fedbucket.tables.persons import count_persons, count_sites_per_person
 from fedbucket.tables.proposal import propose
 from fedbucket.tables.repeats import Repeat, find_repeats
+from fedbucket.tables.sites import Sites
 from fedbucket.tables.sources import Source
 from fedbucket.tables.survey import take_survey
 from fedbucket.tables.tally import Tally, find_quantiles, find_ranked
@@ -104,3 +105,13 @@ def test_whole_amounts_are_told_from_row_numbers(scratch, tmp_path):
     frame = pd.DataFrame({"line": 3 * rows, "income": random.integers(10**6, size=len(rows)), "y": rows % 2})
     frame.to_csv(tmp_path / "a.csv", index=False)
     assert list(propose([tmp_path / "a.csv"]).ignored) == ["line"]
+
+
+def test_files_that_are_large_only_together_share_one_sample(scratch, monkeypatch, tmp_path):
+    monkeypatch.setattr(limits, "LARGE_VALUES", 8 * 3000)
+    files = [tmp_path / f"{site}.csv" for site in range(3)]
+    for file in files:
+        pd.DataFrame({"x": np.arange(2000) / 4, "code": np.arange(2000) % 500}).to_csv(file, index=False)
+    sites = Sites(files)
+    assert sum(map(len, sites.values("x"))) <= 1000
+    assert not sites.is_sampled("code")

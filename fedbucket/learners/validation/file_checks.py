@@ -31,19 +31,11 @@ class Remark(NamedTuple):
     text: str
 
 
-def list_remarks(table: Table, rows: Columns, model: TableModel | None = None) -> Iterator[Remark]:
-    """Yield the columns for which rows are left out, and the signs of a wrong unit.
+class RowCounts:
+    """The rows that are left out, and the signs of a wrong unit, counted part by part.
 
     Args:
         model: the pinned model, where it is at hand.
-    """
-    counts = RowCounts(table, model)
-    counts.add(rows)
-    return counts.list_remarks()
-
-
-class RowCounts:
-    """What `list_remarks` reports, counted part by part.
 
     Attributes:
         rows, complete: the numbers of all rows, and of those with a usable prediction.
