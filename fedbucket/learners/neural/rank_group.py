@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import distributed
+from torch.distributed.rendezvous import rendezvous as meet_at
 
 from fedbucket.exchange.errors import RankLost
 from fedbucket.learners.ranks import Frames
@@ -38,10 +39,10 @@ class RankGroup:
         self._failure: str | None = None
         with self._report_loss("the ranks could not connect"):
             if rendezvous is None:
-                store, _, _ = next(distributed.rendezvous("env://", rank, size, timeout=_TO_JOIN))
+                store, _, _ = next(meet_at("env://", rank, size, timeout=_TO_JOIN))
             else:
-                store = distributed.FileStore(str(rendezvous), size)
-            own_keys = distributed.PrefixStore(f"fedbucket/{restarts}", store)
+                store = distributed.FileStore(str(rendezvous), size)  # type: ignore[attr-defined]
+            own_keys = distributed.PrefixStore(f"fedbucket/{restarts}", store)  # type: ignore[attr-defined]
             self._group: Any = distributed.ProcessGroupGloo(own_keys, rank, size, _TO_JOIN)
 
     @property
