@@ -34,6 +34,7 @@ _COMMANDS = {
     "run": "run study/federation.toml --set rounds=3 --out run",
     "predict": "predict run large.csv --out predicted.csv",
 }
+_SHORTER = {"new": " --no-pairs", "run": " --no-baselines"}
 
 
 class Cost(NamedTuple):
@@ -109,22 +110,23 @@ def main() -> None:
 
 @main.command()
 @click.option("--rows", type=click.IntRange(2 * _SMALL_SITE), multiple=True, default=[10**6, 10**7], show_default=True)
-def study(rows: tuple[int, ...]) -> None:
-    """Print the CPU time and peak memory of a default study with three fitting rounds, at each size."""
+@click.option("--full", is_flag=True, help="Also fit pairwise interactions and baselines, as a default study does.")
+def study(rows: tuple[int, ...], full: bool) -> None:
+    """Print the CPU time and peak memory of a private study with three fitting rounds, at each size."""
     totals = []
     for size in rows:
         with TemporaryDirectory() as folder:
             write_sites(Path(folder), size)
             totals.append(0.0)
             for name, words in _COMMANDS.items():
-                cost = measure_command(Path(folder), words)
+                cost = measure_command(Path(folder), words if full else words + _SHORTER.get(name, ""))
                 totals[-1] += cost.seconds
                 click.echo(f"{size:>11,} rows  {name:<8}{cost.seconds:7.1f} CPU s{cost.megabytes:6.0f} MB")
         click.echo(f"{size:>11,} rows  {'all':<8}{totals[-1]:7.1f} CPU s, {totals[-1] / totals[0]:.1f} × the first")
 
 
 @main.command()
-@click.option("--rows", type=click.IntRange(500_000), default=1_000_000, show_default=True)
+@click.option("--rows", type=click.IntRange(500_000), default=800_000, show_default=True)
 def workers(rows: int) -> None:
     """Print a client's wall time for a default study, on one Dask worker and on two. It needs two idle cores."""
     with TemporaryDirectory() as name:

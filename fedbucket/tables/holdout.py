@@ -95,11 +95,6 @@ def held_out_persons(identifiers: Sequence[str]) -> NDArray[np.bool_]:
     return np.array([text_code(identifier) % HELD_OUT == 0 for identifier in identifiers], np.bool_)
 
 
-def count_identical(columns: Sequence[NDArray[Any]]) -> int:
-    """Return the size of the largest group of rows with the same values, up to hash collisions."""
-    return int(np.unique(_hash_rows(columns), return_counts=True)[1].max(initial=0))
-
-
 def hash_rows_by_key(columns: Sequence[NDArray[Any]], key: bytes) -> Words:
     """Return a fast hash of each row's cells, seeded by a key. It spreads rows evenly, and is never disclosed."""
     return _hash_rows(columns, int.from_bytes(blake2b(key=key, digest_size=8, person=b"partition").digest()))
