@@ -76,6 +76,7 @@ nav:
       - Operator:
           - docs/how-to/deploy.md
           - docs/how-to/own-hardware.md
+          - docs/how-to/scale.md
           - docs/how-to/operate.md
       - Everyone:
           - docs/how-to/troubleshoot.md
@@ -99,6 +100,7 @@ nav:
       - docs/specification/table-models.md
       - docs/specification/statistical-methods.md
       - docs/specification/reading-tables.md
+      - docs/specification/large-tables.md
       - docs/specification/benchmarks.md
       - docs/specification/cloud-checklist.md
       - docs/specification/decisions/README.md
