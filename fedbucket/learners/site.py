@@ -48,6 +48,7 @@ class SiteAccess:
         holdout_key: of a trial or a check. None derives the study's own, as `derive_holdout_key` does.
         ranks: the other processes of a job under torchrun.
         is_function: whether it runs in a cloud function, whose files count as memory.
+        shares_memory: whether its process also holds the other sites, as in a local run.
     """
 
     client: ClientSettings
@@ -61,6 +62,7 @@ class SiteAccess:
     holdout_key: bytes | None = None
     ranks: Ranks | None = None
     is_function: bool = False
+    shares_memory: bool = False
 
 
 class Site(ABC, Generic[Model]):

@@ -27,6 +27,7 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
             run.data,
             state=run.state(name),
             holdout_key=run.trial_holdout_key(name, settings),
+            shares_memory=True,
         )
         for name, client in federation.clients.items()
     )

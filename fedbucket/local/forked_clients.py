@@ -34,6 +34,8 @@ def can_fork(federation: FederationFolder) -> bool:
 
     Forking is unsafe on macOS and while another thread may hold a lock. A fork cannot use this process's GPU.
     """
+    if any(client.dask for client in federation.clients.values()):  # a fork would lack the connection's thread
+        return False
     is_safe = sys.platform == "linux" and threading.active_count() == 1
     return is_safe and all(client.device == "cpu" for client in federation.clients.values())
 

@@ -180,6 +180,7 @@ class LocalSites:
             clock=time.monotonic,
             state=self._run.state(client),
             holdout_key=self._run.trial_holdout_key(client, federation.settings),
+            shares_memory=True,
         )
         site: Site[Any] = self._kind_of(federation.task_path(client)).open_site(access)
         return site

@@ -10,6 +10,7 @@ MAX_WORKBOOK = 2**30  # bytes of a workbook, after decompression: a sheet is hel
 MAX_VALUES = 250_000_000  # rows × used columns in memory; each takes up to 8 bytes
 MAX_ROWS = 10**8  # before inclusion criteria; the margin of `ROW_NORM` covers the rounding of a sum over so many
 LARGE_VALUES = 12_000_000  # beyond it, a table is kept in blocks on disk wherever that is possible
+CROWDED_VALUES = 18_000_000  # declared by all sites of one process; beyond it, `SAMPLE_VALUES` is large for each
 BLOCK_VALUES = 2_000_000
 SAMPLE_VALUES = 3_000_000  # of a large table, for what needs its rows in one place
 POOLED_VALUES = 6_000_000  # the same for the pooled baselines of a local run, from all its tables together

@@ -1,6 +1,7 @@
 """The life of a large table's blocks, at a member and in a local run."""
 
 import json
+import shutil
 from pathlib import Path
 from uuid import uuid4
 
@@ -9,6 +10,7 @@ from click.testing import CliRunner
 
 from fedbucket.commands import main
 from fedbucket.deployment.client_side import job
+from fedbucket.exchange.errors import TaskError
 from fedbucket.learners.sums.table_sums import TableSums
 from fedbucket.tables import limits, parsing
 from tests.studies import test_deployed_tables
@@ -76,6 +78,24 @@ def test_erased_rows_leave_the_sums_and_the_disk(root, tmp_path, remaining):
     expected = sum_round(TableSums(own, tmp_path, None, is_function=True), settings)
     assert sum_round(learn, settings) == pytest.approx(expected)
     assert not blocks & list_blocks(root, "study")
+
+
+def test_blocks_do_not_outlive_a_removed_table(root, tmp_path):
+    settings, own = table_settings(table=schema({"age": NUMERIC})), client_with(write_parts(tmp_path / "a", visits()))
+    learn = TableSums(own, tmp_path, None, is_deployed=True)
+    sum_round(learn, settings)
+    shutil.rmtree(tmp_path / "a")
+    with pytest.raises(TaskError):
+        sum_round(learn, settings)
+    assert not list_blocks(root, "study")
+
+
+def test_tables_that_are_large_only_together_use_blocks_in_a_shared_process(root, tmp_path, monkeypatch):
+    settings, own = table_settings(table=schema({"age": NUMERIC})), client_with(write_parts(tmp_path / "a", visits()))
+    monkeypatch.setattr(limits, "LARGE_VALUES", 10**6)
+    monkeypatch.setattr(limits, "CROWDED_VALUES", 4000)
+    assert TableSums(own, tmp_path, None).read(settings).rows.sampled_share == 1
+    assert TableSums(own, tmp_path, None, shares_memory=True).read(settings).rows.sampled_share < 1
 
 
 def test_a_run_declares_the_sample_of_its_baselines_and_leaves_no_blocks(root, tmp_path, monkeypatch):

@@ -61,6 +61,7 @@ class SumSite(Site[Predictor]):
             find_source,
             is_deployed=access.is_deployed,
             is_function=access.is_function,
+            shares_memory=access.shares_memory,
         )
         self._digests = DigestCache(access.state, self.settings.name)
         self._saves: Checkpointer = NO_CHECKPOINTS

@@ -15,7 +15,7 @@ from fedbucket.client.checkpoints import Checkpoint
 from fedbucket.client.data import client_source
 from fedbucket.client.holdout_key import derive_holdout_key, derive_partition_key
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.errors import NotFound, TaskError
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
 from fedbucket.exchange.stores import Store
@@ -26,6 +26,7 @@ from fedbucket.learners.built_in import BUILT_IN, task_mismatch
 from fedbucket.learners.sums.min_rows import Cell, count_persons, list_cells
 from fedbucket.learners.sums.plans import learner_of, sum_kind_of
 from fedbucket.learners.sums.scale import find_block_obstacle, judge_size
+from fedbucket.tables import limits
 from fedbucket.tables.blocks.plan import RowPlan
 from fedbucket.tables.blocks.size import is_large
 from fedbucket.tables.blocks.table import BlockRows, MemoryRows, TableRows
@@ -94,7 +95,7 @@ class TableSums:
     Args:
         folder: the base of a relative data path.
         cache: the folder for data downloaded from a bucket.
-        state, holdout_key, is_deployed, is_function: as in `SiteAccess`.
+        state, holdout_key, is_deployed, is_function, shares_memory: as in `SiteAccess`.
         find_source: returns the client's data in place of `client_source`.
     """
 
@@ -109,8 +110,10 @@ class TableSums:
         *,
         is_deployed: bool = False,
         is_function: bool = False,
+        shares_memory: bool = False,
     ) -> None:
-        self._folder, self._cache, self._is_deployed, self._is_function = folder, cache, is_deployed, is_function
+        self._folder, self._cache, self._is_function, self._shares_memory = folder, cache, is_function, shares_memory
+        self._blocks = ClientBlocks(settings, None if is_deployed else cache or folder)
         self._settings = settings
         self._find_source = find_source or partial(client_source, folder, settings, cache)
         self._state = state
@@ -146,7 +149,11 @@ class TableSums:
 
     def read(self, settings: FederationSettings) -> SiteFacts:
         """Return the client's rows, whatever task its agreement names; raises TaskError."""
-        return self.read_located(self._find_source(), settings)
+        try:
+            return self.read_located(self._find_source(), settings)
+        except (NotFound, TaskError):
+            self._blocks.delete(settings.name)  # a copy must not outlive a table that was removed
+            raise
 
     def find_holdout_key(self, settings: FederationSettings) -> bytes:
         """Return the key by which a study holds out rows."""
@@ -207,13 +214,14 @@ class TableSums:
         own, table, is_exact = self._settings, learner_of(settings).study.table, settings.sends_exact_sums
         own_person = own.person if is_exact and own.min_rows and table.person is None else None
         plan = RowPlan(table, settings.protects_persons, is_exact, self.find_holdout_key(settings), own_person)
-        blocks = ClientBlocks(own, None if self._is_deployed else self._cache or self._folder)
+        columns, declared = len(table.read_columns), sum(entry.examples for entry in settings.client)
+        is_crowded = self._shares_memory and declared * columns > limits.CROWDED_VALUES
         if find_block_obstacle(settings, own, self._is_function):
             judge_size(source, settings, own, self._is_function)
-        elif is_large(source, len(table.read_columns)):
+        elif is_large(source, columns, limits.SAMPLE_VALUES if is_crowded else None):
             plan = replace(plan, partition_key=derive_partition_key(settings, own, self._state, self._given_key))
-            return blocks.open(settings.name, source, plan, self._identify_data(Path(source)), self._folder)
-        blocks.delete(settings.name)  # of a table that has shrunk
+            return self._blocks.open(settings.name, source, plan, self._identify_data(Path(source)), self._folder)
+        self._blocks.delete(settings.name)  # of a table that has shrunk
         return MemoryRows(plan.read(source))
 
     def _identify_data(self, path: Path) -> object:

@@ -19,12 +19,12 @@ def rows_within(values: int, columns: int) -> int:
     return max(1, values // max(columns, _NARROWEST))
 
 
-def is_large(source: str | Path, columns: int) -> bool:
+def is_large(source: str | Path, columns: int, most_values: int | None = None) -> bool:
     """Return whether so many columns of a table are better kept on disk; raises TaskError if it cannot be read."""
     path = Path(source)
     if path.is_file() and path.stat().st_size < _SMALL_FILE and detect_kind(path) in ("workbook", "statistical"):
         return False
-    most = rows_within(limits.LARGE_VALUES, columns)
+    most = rows_within(most_values or limits.LARGE_VALUES, columns)
     return any(rows > most for rows in accumulate(_count_in_steps(source)))
 
 
