@@ -56,7 +56,7 @@ class Cluster:
             )
             stack.callback(self.client.close)
             self._resources = stack.pop_all()
-        log.info("summing blocks on the Dask cluster at %s", self.client.scheduler.address)
+        log.info("summing blocks on the Dask cluster at %s", settings.scheduler or _LOOPBACK)
 
     def close(self) -> None:
         """Disconnect, and stop the workers that were started."""

@@ -48,7 +48,8 @@ def find_miscalibration_in_parts(table: Table, parts: Iterable[tuple[Floats, Col
         return _check_mean((outputs[:, 0], rows.values[table.target], rows.weights) for outputs, rows in parts)
     sums = np.zeros((2, len(table.classes)))
     for outputs, rows in parts:
-        sums += [rows.weights @ outputs, np.bincount(rows.values[table.target], rows.weights, len(table.classes))]
+        sums[0] += rows.weights @ outputs
+        sums[1] += np.bincount(rows.values[table.target], rows.weights, len(table.classes))
     units = float(sums[1].sum())
     if units < _FEWEST_ROWS:
         return None

@@ -2,10 +2,9 @@
 
 import logging
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 
@@ -71,7 +70,8 @@ class SiteFacts:
         return np.asarray(sum(self._kind.summarize_block(part.training) for part in self.rows.parts()))
 
 
-class _PartSum(NamedTuple):
+@dataclass(frozen=True)
+class _PartSum:
     """Sums one part of a table, in any process. The parent's model stays bytes until the learner validates it."""
 
     settings: FederationSettings

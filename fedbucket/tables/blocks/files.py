@@ -51,7 +51,7 @@ class BlockFile(NamedTuple):
 
         def take(dtype: type[Any]) -> NDArray[Any]:
             nonlocal words
-            array = words.view(dtype)[:count]
+            array: NDArray[Any] = words.view(dtype)[:count]
             words = words[-(-array.nbytes // 8) :]
             return array
 
