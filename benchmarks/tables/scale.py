@@ -126,13 +126,13 @@ def study(rows: tuple[int, ...], full: bool) -> None:
 
 
 @main.command()
-@click.option("--rows", type=click.IntRange(500_000), default=800_000, show_default=True)
+@click.option("--rows", type=click.IntRange(500_000), default=500_000, show_default=True)
 def workers(rows: int) -> None:
-    """Print a client's wall time for a default study, on one Dask worker and on two. It needs two idle cores."""
+    """Print a client's wall time for a study without pairs, on one Dask worker and on two. It needs two idle cores."""
     with TemporaryDirectory() as name:
         folder = Path(name)
         write_sites(folder, rows)
-        measure_command(folder, _COMMANDS["new"])
+        measure_command(folder, _COMMANDS["new"] + _SHORTER["new"])
         settings = read_federation(folder / "study" / "federation.toml")
         (one, first_digest), (two, second_digest) = (time_client(folder, settings, count) for count in (1, 2))
     if first_digest != second_digest:
