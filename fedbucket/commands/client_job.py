@@ -40,7 +40,8 @@ def command() -> None:
     uploads, and computes all other studies.
     """
     logs.log_as_json()
-    launch = find_launch(os.environ)
+    with plain_errors():
+        launch = find_launch(os.environ)
     if launch is None:
         _answer_rounds(heed_sigterm())
     else:

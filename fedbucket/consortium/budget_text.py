@@ -34,11 +34,9 @@ def format_epsilon(epsilon: float | str, terms: Budget | Guarantee) -> str:
 def describe_total_epsilon(total: TotalEpsilon, guarantee: Guarantee) -> str:
     """Return a study's cost with its unit and δ, and with the ε that remains without secure aggregation."""
     text = format_epsilon(round_epsilon(total.epsilon), guarantee.model_copy(update={"delta": total.delta}))
-    return (
-        text
-        if total.if_masks_fail is None
-        else f"{text} (ε = {format_spent(total.if_masks_fail)} if secure aggregation fails)"
-    )
+    if total.if_masks_fail is None:
+        return text
+    return f"{text} (ε = {format_spent(total.if_masks_fail)} if secure aggregation fails)"
 
 
 def describe_typical_studies(budget: Budget, committed_share: float = 0.0) -> str:
