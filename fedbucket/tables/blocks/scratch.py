@@ -13,12 +13,14 @@ import time
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 from pathlib import Path
 from typing import BinaryIO
 from uuid import uuid4
 
 from fedbucket.exchange.errors import ScratchError
+
+with suppress(ImportError):  # on Windows, the command line must still start, to say that it needs WSL
+    from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 
 VARIABLE = "FEDBUCKET_SCRATCH"
 
