@@ -1,5 +1,6 @@
 """Blocks on real Dask processes, all on loopback."""
 
+import gc
 import json
 import os
 import subprocess
@@ -21,6 +22,9 @@ from tests.imports import ROOT
 from tests.support.blocks import client_with, sum_round, use_tiny_blocks, visits, write_parts
 from tests.support.dask_tasks import KillOnce, describe_worker
 from tests.support.tables import NUMERIC, schema, table_settings
+
+# Depending on when a process is killed, Dask leaves a socket or a coroutine to the garbage collector.
+pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 
 SETTINGS = table_settings(table=schema({"age": NUMERIC, "months": NUMERIC}, holdout="secret", method=2))
 FIT = SETTINGS.total_rounds - 3
@@ -57,6 +61,7 @@ class Processes(ExitStack):
 def root(monkeypatch, tmp_path):
     yield use_tiny_blocks(monkeypatch, tmp_path)
     close_clusters()
+    gc.collect()  # so that no later test gets these warnings
 
 
 @pytest.fixture
