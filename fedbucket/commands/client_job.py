@@ -32,7 +32,8 @@ def command() -> None:
 
     This is the image's entry point. FEDBUCKET_CLIENT holds the text of a client.toml, and the task is in the working
     directory. Logs have the format of the cloud functions. Exits with 0, with 75 if SIGTERM paused training at a
-    checkpoint, or with 1 if anything failed.
+    checkpoint, or with 1 if anything failed. A failing study does not hold up the others. If a cloud's job stops
+    polling while one of those still runs, it only logs the failure, so that retries do not pile up.
 
     FEDBUCKET_POLL_SECONDS limits the polling. Its default is 1800 in a cloud's job, and elsewhere 0, for one poll.
 
@@ -73,7 +74,9 @@ def _run_rank(launch: Launch) -> None:
 def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = None) -> None:
     polling = JobPolling(os.environ, time.monotonic, time.sleep)
     with _open_downloads() as data:
-        side = cache(partial(job, os.environ, Path.cwd(), data, is_shutting_down, polling.observe, ranks))
+        side = cache(
+            partial(job, os.environ, Path.cwd(), data, is_shutting_down, polling.observe, ranks, polling.expect_start)
+        )
         try:
             polling.run(partial(on_timer, side), is_shutting_down)
         except TrainingPaused:

@@ -133,6 +133,7 @@ def job(
     is_shutting_down: Callable[[], bool],
     observe: rounds.Observer = lambda *_: None,
     ranks: Ranks | None = None,
+    on_ready: Callable[[], None] = lambda: None,
 ) -> Side:
     """Return the handlers of a cloud job, which sweeps like the functions' timer but has no time limit.
 
@@ -143,6 +144,7 @@ def job(
         folder: the folder that holds the task.
         data: as for `side`.
         is_shutting_down: as in `Pace`.
+        on_ready: called when the member has just answered "ready" to a study.
 
     Raises:
         SettingsError: as for `side`.
@@ -162,11 +164,17 @@ def job(
         polled_by="event" if queue else "timer",
         by_schedule="CLOUD_RUN_JOB" in environment,  # on Google Cloud, only a schedule starts a job
     )
-    return _side(client, client, own, folder, data, observe)
+    return _side(client, client, own, folder, data, observe, on_ready)
 
 
 def _side(
-    client: Client, on_timer: Client, own: ProbeResponder, folder: Path, data: Path, observe: rounds.Observer
+    client: Client,
+    on_timer: Client,
+    own: ProbeResponder,
+    folder: Path,
+    data: Path,
+    observe: rounds.Observer,
+    on_ready: Callable[[], None] = lambda: None,
 ) -> Side:
     if client.settings.consortium:
         from fedbucket.client.studies import relay  # stand-alone federations may lack the extra "secure"
@@ -176,7 +184,7 @@ def _side(
             client=client.settings.id,
             bucket=client.settings.inbox,
             handle=partial(relay.handle, member),
-            sweep=lambda _: relay.sweep(replace(member, client=on_timer), observe),
+            sweep=lambda _: relay.sweep(replace(member, client=on_timer), observe, on_ready),
             responder=own,
             send_heartbeats=partial(relay.send_heartbeats, member),
         )

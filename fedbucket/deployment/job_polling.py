@@ -5,7 +5,7 @@ enough to meet another member's job on the default schedule, whatever the offset
 """
 
 from collections.abc import Callable, Mapping
-from math import ceil
+from math import ceil, inf
 
 from fedbucket.client.context import Client
 from fedbucket.exchange import keys
@@ -30,8 +30,8 @@ class JobPolling:
     def __init__(
         self, environment: Mapping[str, str], clock: Callable[[], float], sleep: Callable[[float], None]
     ) -> None:
-        is_in_cloud = "CLOUD_RUN_JOB" in environment or "CONTAINER_APP_JOB_NAME" in environment
-        limit = environment.get(_LIMIT, str(LONG_WAIT if is_in_cloud else 0))
+        self._is_in_cloud = "CLOUD_RUN_JOB" in environment or "CONTAINER_APP_JOB_NAME" in environment
+        limit = environment.get(_LIMIT, str(LONG_WAIT if self._is_in_cloud else 0))
         if not limit.isdecimal():
             raise SettingsError(_LIMIT, [f"expected whole seconds, such as {LONG_WAIT}, got {limit!r}"])
         self._clock, self._sleep = clock, sleep
@@ -39,6 +39,7 @@ class JobPolling:
         self._active_at = clock()
         self._ends_at = self._active_at + int(limit)
         self._wait = SHORT_WAIT
+        self._start_expected_until = -inf
         self._is_running = False
 
     def observe(self, client: Client, agreement: Agreement, has_answered: bool) -> None:
@@ -46,20 +47,48 @@ class JobPolling:
         if has_answered:
             self._active_at, self._wait = self._clock(), self._wait_after_answer
             self._is_running = True
+            self._start_expected_until = -inf
         elif not self._is_running:
             parent, name = client.open_parent(agreement), agreement.federation
             self._is_running = not exists(parent, str(keys.Finished(name))) and newest_model(parent, name) is not None
 
+    def expect_start(self) -> None:
+        """Note that the member has just answered "ready". If it was the last to do so, the first round follows."""
+        self._active_at = self._clock()
+        self._start_expected_until = self._active_at + SHORT_WAIT
+
     def run(self, sweep: Callable[[], None], is_shutting_down: Callable[[], bool]) -> None:
-        """Call `sweep`, which reports to `observe`, at least once. Its errors end the execution."""
+        """Call `sweep`, which reports to `observe`, at least once.
+
+        Raises:
+            ExceptionGroup: the latest failures of single studies, once the other studies need no more polling.
+                In a cloud they are only logged if another study still runs then.
+                Any other error of `sweep` ends the execution at once.
+        """
+        failures, has_waited = None, False
         while True:
             self._is_running = False
-            sweep()
-            now = self._clock()
-            pause = min(LONGEST_PAUSE, ceil(1 + (now - self._active_at) / 4))
-            if not self._is_running or now + pause > min(self._ends_at, self._active_at + self._wait):
-                return
-            for _ in range(pause):
-                self._sleep(1)
-                if is_shutting_down():
-                    return
+            try:
+                sweep()
+            except ExceptionGroup as group:
+                failures = group
+            if not self._wait_for_next_poll(is_shutting_down):
+                break
+            has_waited = True
+        # A cloud retries a failed execution ten times. Each retry would poll beside the next scheduled execution.
+        would_pile_up = self._is_in_cloud and self._is_running and has_waited and not is_shutting_down()
+        if failures is not None and not would_pile_up:
+            raise failures
+
+    def _wait_for_next_poll(self, is_shutting_down: Callable[[], bool]) -> bool:
+        """Sleep until the next poll; return False if the execution ends instead."""
+        now = self._clock()
+        pause = min(LONGEST_PAUSE, ceil(1 + (now - self._active_at) / 4))
+        waits_until = self._active_at + self._wait if self._is_running else self._start_expected_until
+        if now + pause > min(self._ends_at, waits_until):
+            return False
+        for _ in range(pause):
+            self._sleep(1)
+            if is_shutting_down():
+                return False
+        return True

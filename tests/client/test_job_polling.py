@@ -61,3 +61,40 @@ def test_a_shutdown_ends_the_wait_within_a_second(tmp_path):
 def test_an_invalid_limit_is_named(tmp_path):
     with pytest.raises(SettingsError, match="whole seconds"):
         execute(tmp_path, {"FEDBUCKET_POLL_SECONDS": "1h"}, [])
+
+
+@pytest.mark.parametrize("steps", [0, 5])
+def test_a_failing_study_fails_the_execution_only_after_the_steps_of_another(steps):
+    slept, answered = [], []
+    polling = JobPolling(SCHEDULED, lambda: sum(slept), slept.append)
+
+    def sweep():
+        if len(answered) < steps:
+            answered.append(True)
+            polling.observe(None, Agreement(federation="healthy", task="table"), has_answered=True)
+        raise ExceptionGroup("sweep", [OSError("no table")])
+
+    with pytest.raises(ExceptionGroup):
+        polling.run(sweep, lambda: False)
+    assert len(answered) == steps
+    assert sum(slept) == steps
+
+
+def test_after_ready_it_waits_briefly_for_the_study_to_start():
+    slept = []
+    polling = JobPolling(SCHEDULED, lambda: sum(slept), slept.append)
+    polling.expect_start()
+    polling.run(lambda: None, lambda: False)
+    assert 165 <= sum(slept) <= 180
+
+
+def test_a_cloud_does_not_retry_an_execution_that_polled_up_to_its_limit():
+    slept = []
+    polling = JobPolling(SCHEDULED, lambda: sum(slept), slept.append)
+
+    def sweep():
+        polling.observe(None, Agreement(federation="healthy", task="table"), has_answered=True)
+        raise ExceptionGroup("sweep", [OSError("no table")])
+
+    polling.run(sweep, lambda: False)
+    assert sum(slept) == 1800

@@ -73,7 +73,9 @@ def send_heartbeats(member: Member) -> None:
             member.heartbeats.send(member.open_parent(membership.name), membership.name, member.id, member.clock())
 
 
-def sweep(member: Member, observe: rounds.Observer = lambda *_: None) -> None:
+def sweep(
+    member: Member, observe: rounds.Observer = lambda *_: None, on_ready: Callable[[], None] = lambda: None
+) -> None:
     """Advance every stand-alone federation and every study; raises an ExceptionGroup if some failed."""
     started = member.client.pace.clock()
     failures: list[Exception] = []
@@ -86,7 +88,7 @@ def sweep(member: Member, observe: rounds.Observer = lambda *_: None) -> None:
             record_installed(member, membership.name)
             for federation in _list_unless_waiting(member, membership.name):
                 with collect_failures(failures):
-                    running += filter(None, [_advance_study(member, federation)])
+                    running += filter(None, [_advance_study(member, federation, on_ready)])
         with collect_failures(failures), suppress(AccessDenied):  # before its admission; the listing reports that
             send_offers(member, membership.name)
     for client in (member.client, *running):
@@ -98,10 +100,10 @@ def sweep(member: Member, observe: rounds.Observer = lambda *_: None) -> None:
         raise ExceptionGroup("sweep", failures)
 
 
-def _advance_study(member: Member, federation: str) -> Client | None:
+def _advance_study(member: Member, federation: str, on_ready: Callable[[], None] = lambda: None) -> Client | None:
     """Close a study, or prepare it. One that needs a later version is reported, and is no failure of the sweep."""
     try:
-        return None if close_if_finished(member, federation) else prepare_study(member, federation)
+        return None if close_if_finished(member, federation) else prepare_study(member, federation, on_ready=on_ready)
     except UpgradeNeeded as error:
         log.warning("%s", error, extra={"fields": {"event_type": "upgrade_needed", "federation": federation}})
         return None
@@ -127,11 +129,17 @@ def _list_unless_waiting(member: Member, consortium: str) -> list[str]:
         return []
 
 
-def prepare_study(member: Member, federation: str, on_decided: Callable[[], None] = lambda: None) -> Client | None:
+def prepare_study(
+    member: Member,
+    federation: str,
+    on_decided: Callable[[], None] = lambda: None,
+    on_ready: Callable[[], None] = lambda: None,
+) -> Client | None:
     """Copy a study, relay the decision on it, and return the client for its rounds; None if there are none to answer.
 
     Args:
         on_decided: called if a person has decided and the study still waits for others.
+        on_ready: called if this call has sent the decision "ready".
 
     Raises:
         ConsentRefused: the study is not what was approved, or its task is not installed. Nothing was charged.
@@ -153,7 +161,9 @@ def prepare_study(member: Member, federation: str, on_decided: Callable[[], None
     if approval is None and not is_ready:  # a client is ready without an approval only after a restored backup
         return None
     if approval is not None and opening is None:
-        _send_decision(member, federation, partial(_decide, member, settings, approval))
+        sent = _send_decision(member, federation, partial(_decide, member, settings, approval))
+        if sent is not None and sent.answer == "ready":
+            on_ready()
         if not has_ended(member, federation):
             complete_bound_table(member, settings)
         on_decided()
@@ -238,11 +248,14 @@ def clean_up(member: Member) -> bool:
     return free_reservations(member) or has_key
 
 
-def _send_decision(member: Member, federation: str, decide: Callable[[], Decision]) -> None:
-    """Upload the client's signed decision. It is stored first, so that every attempt uploads the same one."""
+def _send_decision(member: Member, federation: str, decide: Callable[[], Decision]) -> Decision | None:
+    """Upload and return the client's signed decision; None if the parent already has it.
+
+    It is stored first, so that every attempt uploads the same one.
+    """
     parent, key = member.open_parent(federation), str(keys.Decision(federation, member.id))
     if exists(parent, key):
-        return
+        return None
     kept = str(keys.KeptDecision(federation))
     if not exists(member.state, kept):
         _create_once(member.state, kept, decide().to_bytes())
@@ -251,6 +264,7 @@ def _send_decision(member: Member, federation: str, decide: Callable[[], Decisio
         raise ConsentRefused(f"{member.state.url} is the private state of {decision.client}: give each client its own")
     _create_once(parent, key, decision.to_bytes())
     log.info("%s: sent the decision: %s", federation, decision.answer)
+    return decision
 
 
 def _decide(member: Member, settings: FederationSettings, approval: Approval) -> Decision:
