@@ -49,17 +49,25 @@ def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
     if noise:
         yield from wrap(noise)
     yield from wrap(starting.describe_absences(settings))
-    yield from wrap(describe_duration(settings))
+    yield from wrap(_explain_duration(settings))
 
 
 def describe_duration(settings: FederationSettings) -> str:
     """Return a rough duration. The parent knows neither the clients' computing time nor which of them use jobs."""
-    steps = settings.total_rounds * (2 if settings.secure_aggregation else 1)
+    minutes = count(ceil(_count_steps(settings) * LONGEST_PAUSE / 60), "minute")
+    return f"about {minutes} plus computing time; scheduled jobs can add {LONG_WAIT // 60} minutes"
+
+
+def _explain_duration(settings: FederationSettings) -> str:
     return (
-        f"Duration once started: about {count(ceil(steps * LONGEST_PAUSE / 60), 'minute')} plus computing time, for "
-        f"{count(steps, 'step')} at an assumed {LONGEST_PAUSE} s each. A scheduled job adds up to "
-        f"{LONG_WAIT // 60} minutes by default, and before fedbucket 0.4.0 it does so at every step."
+        f"The duration counts from the first round, and assumes {count(_count_steps(settings), 'step')} of "
+        f"{LONGEST_PAUSE} s and the jobs' default schedule. A client under cron, or a job before fedbucket 0.4.0, "
+        "waits for its schedule at every step."
     )
+
+
+def _count_steps(settings: FederationSettings) -> int:
+    return settings.total_rounds * (2 if settings.secure_aggregation else 1)
 
 
 def list_requirement_warnings(task: Path | None) -> list[Notice]:
@@ -81,6 +89,7 @@ def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
     fields = {role: f"{some(settings.roster)}{table}; {_describe_quorum(settings)}"}
     if liveness is not None:
         fields["Last seen"] = textwrap.shorten(describe_last_seen(liveness), _LAST_SEEN, placeholder=" …")
+    fields["Duration"] = describe_duration(settings)
     fields["Privacy"] = describe_privacy(settings)
     if prepared.precision:
         fields["Precision"] = prepared.precision

@@ -56,6 +56,7 @@ def test_a_draft_becomes_a_masked_study_of_the_members_at_the_same_epsilon(parti
     assert (settings.study.purpose, settings.study.members_sha256) == ("Audit", parties.members.sha256)
     assert (settings.round.quorum, noises(settings), settings.guarantee.epsilon) == (3, 2, 4)
     assert "all must approve" in output
+    assert "plus computing time" in output
     before = parties.files()
     parties.parent(FIRST)
     assert "another name" in parties.parent(f"{FIRST} --set rounds=3", 1)

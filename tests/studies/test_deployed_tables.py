@@ -80,8 +80,6 @@ def test_one_execution_of_a_job_answers_every_round(network, monkeypatch):
     network.start("model", options="--set rounds=4")
     instance().sweep("timer")
     network.approve("model")
-    instance().sweep("timer")
-    network.sweep_parent()
     monkeypatch.setattr("fedbucket.commands.client_job.logs.log_as_json", lambda: None)
     monkeypatch.setattr("fedbucket.commands.client_job.heed_sigterm", lambda: lambda: False)
     clock = SimpleNamespace(monotonic=count().__next__, sleep=lambda _: network.sweep_parent())
@@ -92,5 +90,5 @@ def test_one_execution_of_a_job_answers_every_round(network, monkeypatch):
 
 
 def test_start_estimates_the_duration(network):
-    printed = network.start("model", "--set rounds=8 --verbose")
-    assert "about three minutes plus computing time, for eleven steps" in printed
+    printed = network.start("model", "--set rounds=8")
+    assert "about three minutes plus computing time" in printed
