@@ -114,9 +114,7 @@ def compute_release(
         log.info("%s: nothing was charged or stored", closed)
         return None
     except BudgetExceeded as error:
-        log.error(
-            "BudgetExceeded: %s withdraws from round %d of %s: %s", client.settings.id, round_, settings.name, error
-        )
+        log.error("BudgetExceeded: %s skips round %d of %s: %s", client.settings.id, round_, settings.name, error)
         return store_withdrawal(client, settings.name, round_)
     if mechanism is None:
         record_without_dp(client.state, client.settings.dataset, settings)

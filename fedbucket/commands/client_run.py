@@ -71,8 +71,8 @@ def command(
     changed CLIENT applies from the next poll.
 
     Exits with 0 when all federations have finished, 1 if one was refused or ended without a usable model, 4 if all of
-    the client's answers to one were rejected or withdrawals, 130 after Ctrl-C and 143 after SIGTERM. With
-    --once, also exits with 1 on failure, 4 if the last answer was a withdrawal or was not averaged, and 75 if SIGTERM
+    the client's rounds in one were rejected or skipped, 130 after Ctrl-C and 143 after SIGTERM. With
+    --once, also exits with 1 on failure, 4 if the last round was skipped or not averaged, and 75 if SIGTERM
     paused training at a checkpoint.
     """
     if console and once:

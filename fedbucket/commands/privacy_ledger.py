@@ -153,4 +153,6 @@ def _if_masks_fail(found: dict[str, Any], figure: str) -> list[str]:
 
 
 def _verdict(after: float, found: dict[str, Any]) -> str:
-    return "within the budget" if after <= found["epsilon_budget"] else "beyond the budget: the client would withdraw"
+    return (
+        "within the budget" if after <= found["epsilon_budget"] else "beyond the budget: the client would skip rounds"
+    )

@@ -14,7 +14,7 @@ from fedbucket.consortium.member_access import is_waiting, open_member, read_own
 from fedbucket.consortium.overview import StudyDetails, describe_rejections, read_details, read_own_part
 from fedbucket.consortium.review_notices import warn_of_custom_code
 from fedbucket.consortium.review_summary import name_kind
-from fedbucket.consortium.status_text import list_notes
+from fedbucket.consortium.status_text import list_notes, name_state
 from fedbucket.consortium.study_text import describe_study
 from fedbucket.exchange.errors import NotFound, StoreError, UpgradeNeeded
 from fedbucket.exchange.keys import consortium_of
@@ -122,6 +122,7 @@ def _read_progress(name: str) -> dict[str, Any]:
         "notes": [*list_notes(status), *describe_rejections(rejected), *_describe_progress(view)],
         "standings": {standing.client: describe_standing(standing) for standing in status.decisions},
         "answers": {answer.client: answer for answer in status.answers},
+        "name_state": name_state,
         "sections": {"Warnings": notices, **describe_study(settings, brief=True)} if settings.study else {},
         "has_results": bool(status.finished and status.round),
         "kind": name_kind(settings),

@@ -88,7 +88,7 @@ def _list_budget_notices(review: Review) -> Iterator[Notice]:
         yield Notice(
             "partial-budget",
             f"The budget pays for only {review.affordable_rounds} of {settings.total_rounds} rounds.",
-            f"{review.client} would withdraw from the rest, and the other parties are told. The study does not start "
+            f"{review.client} would skip the rest, and the other parties are told. The study does not start "
             f"unless a quorum approves the first {count_rounds_for_model(settings)}.",
         )
 

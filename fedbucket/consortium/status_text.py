@@ -95,11 +95,17 @@ def _states(answers: Sequence[inspection.Answer]) -> Iterable[str]:
     """Say how many clients are in each state, and who; what may need a person comes first."""
     for state in ("rejected", "withdrawn", "late", "waiting", "uploaded", "accepted"):
         if clients := [answer.client for answer in answers if answer.state == state]:
-            yield f"  {state:<9}  {len(clients):>3}  {some(clients, most=8)}"
+            yield f"  {name_state(state):<9}  {len(clients):>3}  {some(clients, most=8)}"
+
+
+def name_state(state: str) -> str:
+    """Return an answer's state for people, to whom "withdrawn" means that a member has left the study."""
+    return "skipped" if state == "withdrawn" else state
 
 
 def _told(answer: inspection.Answer) -> str:
+    state = name_state(answer.state)
     if answer.since is None:
-        return f"{answer.state:<9}  {answer.detail}" if answer.detail else answer.state
+        return f"{state:<9}  {answer.detail}" if answer.detail else state
     since = f"for {duration(answer.since)}" if answer.state == "late" else f"{duration(answer.since)} ago"
-    return f"{answer.state:<9}  {since}{f'  {answer.detail}' if answer.detail else ''}"
+    return f"{state:<9}  {since}{f'  {answer.detail}' if answer.detail else ''}"

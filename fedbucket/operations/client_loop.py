@@ -257,7 +257,7 @@ class Participation:
             self._failed.discard(name)
             is_unapproved = is_beyond_approval(client, update.round)
             reason = "this round was not approved" if is_unapproved else "the privacy budget is spent"
-            answer = f"withdrawn: {reason}" if update.withdrawn else "update uploaded"
+            answer = f"skipped: {reason}" if update.withdrawn else "update uploaded"
             log.info(
                 "%s: %s: %s%s",
                 name,

@@ -178,9 +178,9 @@ def _list_caveats(run: Run) -> list[str]:
 
 def _list_outside(run: Run) -> list[tuple[str, str]]:
     """Return what the guarantee does not cover, with what happened in this run."""
-    (absences, _), (withdrawals, _), (rejections, _) = incidents(run.rounds)
+    (absences, _), (skips, _), (rejections, _) = incidents(run.rounds)
     codes = sorted({reason for each in run.rounds for reason in each.rejected.values()})
-    gone = [count(amount, word) for amount, word in ((absences, "absence"), (withdrawals, "withdrawal")) if amount]
+    gone = [count(amount, word) for amount, word in ((absences, "absence"), (skips, "skipped round")) if amount]
     refused = f"{count(rejections, 'rejection')} ({some(codes)})" if rejections else "none in this run"
     happened = {
         "Metrics shared openly": _describe_shared_metrics(run),

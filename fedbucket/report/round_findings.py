@@ -36,7 +36,7 @@ def incidents(rounds: Sequence[ReportedRound]) -> list[tuple[int, str]]:
     """Return how often an update was missing, by reason."""
     return [
         (sum(len(each.absent) for each in rounds), "absence"),
-        (sum(len(each.withdrawn) for each in rounds), "withdrawal"),
+        (sum(len(each.withdrawn) for each in rounds), "skipped round"),
         (sum(len(each.rejected) for each in rounds), "rejection"),
     ]
 

@@ -27,7 +27,7 @@ class Line:
 
 def format_round(each: ReportedRound, run: Run, metrics: Sequence[str]) -> Line:
     """Return the row of one round, with these metrics."""
-    missing = [("absent", wording.some(each.absent)), ("withdrawn", wording.some(each.withdrawn))]
+    missing = [("absent", wording.some(each.absent)), ("skipped", wording.some(each.withdrawn))]
     missing.append(("left out", wording.some(each.left_out)))
     reasons = [f"{client} ({reason.replace('_', ' ')})" for client, reason in sorted(each.rejected.items())]
     measured = run.measured(each)

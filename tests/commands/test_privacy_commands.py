@@ -103,7 +103,9 @@ def test_the_ledger_says_where_a_federation_would_take_the_account_and_when_that
     other = written(tmp_path, "other.toml", FEDERATION.replace("readmission", "triage"))
     lines = said("ledger", client, "--federation", other).splitlines()
     assert lines[3].endswith("within the budget")
-    assert lines[4] == f"  all 30   ε = {gaussian_epsilon([Z] * 32):.4f}: beyond the budget: the client would withdraw"
+    assert (
+        lines[4] == f"  all 30   ε = {gaussian_epsilon([Z] * 32):.4f}: beyond the budget: the client would skip rounds"
+    )
     found = json.loads(said("ledger", client, "--federation", other, "--json"))
     assert found["rounds_left"] == 30
     assert found["epsilon_with_one_more_round"] < found["epsilon_budget"] < found["epsilon_with_all_rounds"]

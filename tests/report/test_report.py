@@ -217,7 +217,7 @@ def test_what_lies_outside_the_guarantee_stands_next_to_it_with_what_happened() 
     for outside in (
         "Metrics shared openly accuracy, by two clients in 40 rounds",
         "Timing",
-        "Drop-outs and withdrawals one absence and one withdrawal in this run",
+        "Drop-outs and withdrawals one absence and one skipped round in this run",
         "Rejections and their reasons one rejection (non-finite)",
         "Settings chosen by trial",
         "Exact figures on test and held-out rows computed from the data itself",
@@ -293,7 +293,7 @@ def test_the_table_says_who_was_missing_and_why() -> None:
     rows = {row[0]: row for row in page(private()).rows}
     assert rows["3"][1] == "9/10"
     assert rows["3"][-2:] == ["absent", "client-03"]
-    assert "".join(rows["9"][7:]) == "withdrawnclient-02;left outclient-04;rejectedclient-05 (non-finite)"
+    assert "".join(rows["9"][7:]) == "skippedclient-02;left outclient-04;rejectedclient-05 (non-finite)"
     assert rows["39"][1:4] == ["10/10", "93.1 %", "1.0 %"]
 
 

@@ -46,7 +46,7 @@ def test_a_run_in_which_no_round_was_whole_says_so() -> None:
 def test_the_first_screen_says_who_took_part_and_what_went_wrong() -> None:
     assert (
         "35 of 40 rounds averaged the updates of all ten clients; three void rounds (7 and 12–13), one absence, "
-        "one withdrawal, one rejection and one update left out." in head(page(private()).text)
+        "one skipped round, one rejection and one update left out." in head(page(private()).text)
     )
 
 

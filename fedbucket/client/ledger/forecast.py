@@ -51,7 +51,7 @@ def describe_shortfall(
     return (
         f"the privacy budget of {client.id} covers only {affordable} of the {len(rounds)} remaining rounds: all of "
         f"them would take {client.dataset!r} to ε = {needed:.4g} of {budget.epsilon:g} ({budget.in_words}). "
-        f"{client.id} will withdraw from the rest. Raise budget.epsilon, or ask the parent for a smaller ε"
+        f"{client.id} will skip the rest. Raise budget.epsilon, or ask the parent for a smaller ε"
     )
 
 

@@ -11,9 +11,9 @@ locals {
     { for name, each in module.contract.study_alerts.client : name => merge(each, { pattern = null }) if var.study_alerts },
   )
   alerts = {
-    budget   = { title = "a privacy budget is spent", action = "The client withdraws from rounds that its budget cannot afford. `fedbucket privacy ledger` shows the charges. Only the data owner should grant more." }
+    budget   = { title = "a privacy budget is spent", action = "The client skips rounds that its budget cannot afford. `fedbucket privacy ledger` shows the charges. Only the data owner should grant more." }
     refused  = { title = "a federation or study was refused", action = "Nothing was sent. The log names what differs from the agreement in client.toml, or from the approval." }
-    left_out = { title = "an update was not averaged", action = "The ticket reports how the client's last round ended: rejected (with a code), absent, withdrawn or void." }
+    left_out = { title = "an update was not averaged", action = "The ticket reports how the client's last round ended: rejected (with a code), absent, withdrawn (skipped) or void." }
   }
 }
 

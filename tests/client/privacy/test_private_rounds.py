@@ -361,7 +361,7 @@ def test_a_client_that_cannot_pay_withdraws_by_name_and_the_round_closes_without
     z = mechanism_of(federation.settings, "alder").event.noise_multiplier
     cost = gaussian_epsilon([z])
     assert (
-        f"BudgetExceeded: alder withdraws from round 0 of orchard: round 0 of orchard would take the privacy ledger to "
+        f"BudgetExceeded: alder skips round 0 of orchard: round 0 of orchard would take the privacy ledger to "
         f"ε = {cost:.4g}, but the budget is 2 (unit: one example, add-or-remove; δ = 1e-05)"
     ) in [record.getMessage() for record in caplog.records]
 
