@@ -89,6 +89,7 @@ nav:
       - docs/reference/prediction.md
       - docs/reference/tasks.md
       - docs/reference/consent.md
+      - docs/reference/deployment.md
       - docs/reference/operations.md
       - docs/reference/glossary.md
   - Specification:

@@ -23,7 +23,8 @@ LINES = [
 def blocks_under(title: str) -> list[list[str]]:
     """Return the lines of each block to type, from the heading that begins so to the next heading."""
     (text,) = re.findall(rf"^## {title}[^\n]*\n(.*?)(?=^## )", DEPLOY, re.MULTILINE | re.DOTALL)
-    return [block.splitlines() for block in re.findall(r"^```text\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)]
+    shown = re.findall(r"^```text\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    return [block.splitlines() for block in shown if not block.startswith("$ ")]  # those show an output
 
 
 def values_in(lines: list[str]) -> list[str]:
