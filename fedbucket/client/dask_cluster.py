@@ -158,9 +158,22 @@ def _read_security(settings: DaskSettings, folder: Path) -> Security:
 
 
 @contextmanager
+def _logging_only_warnings() -> Iterator[None]:
+    """Keep Dask's routine messages out of the client's log. `silence_logs` covers only Dask's own handlers."""
+    logger = logging.getLogger("distributed")
+    level = logger.level
+    logger.setLevel(max(level, logging.WARNING))
+    try:
+        yield
+    finally:
+        logger.setLevel(level)
+
+
+@contextmanager
 def _start_workers(settings: DaskSettings, scratch: Path) -> Iterator[LocalCluster]:
     """Yield a cluster with temporary certificates, so that other users of this machine cannot run code on it."""
     with (
+        _logging_only_warnings(),
         temporary_folder(scratch) as folder,
         dask.config.set({**_OWN_CLUSTER, "temporary-directory": str(folder)}),
         LocalCluster(

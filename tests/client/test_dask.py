@@ -2,6 +2,7 @@
 
 import gc
 import json
+import logging
 import os
 import subprocess
 import sys
@@ -137,7 +138,8 @@ def test_a_named_scheduler_is_reached_with_tls(source, tmp_path):
 
 
 @pytest.mark.lengthy
-def test_local_workers_use_tls_on_loopback_without_a_dashboard_or_spilling(root):
+def test_local_workers_use_tls_on_loopback_without_a_dashboard_or_spilling(root, caplog, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("distributed"), "propagate", True)  # as under `client run`
     cluster = Cluster(client_with("unused", dask={"workers": 1}).dask, Path(), root)
     try:
         (worker,) = cluster.map(describe_worker, [None])
@@ -148,6 +150,7 @@ def test_local_workers_use_tls_on_loopback_without_a_dashboard_or_spilling(root)
     finally:
         cluster.close()
     assert not psutil.pid_exists(worker["pid"])
+    assert "dashboard at" not in caplog.text
     assert list(root.iterdir()) == []
 
 
