@@ -16,7 +16,7 @@ from fedbucket.tables.columns import read_split
 from fedbucket.tables.encoding import read_rows
 from fedbucket.tables.fitness import assess
 from fedbucket.tables.parsing import read_blocks
-from fedbucket.tables.progress import report_reading, show_reading
+from fedbucket.tables.progress import report_reading, show_reading, track_reading
 from fedbucket.tables.sites import Sites
 from fedbucket.tables.sources import read_raw
 from tests.tables.test_dialects import write_workbook
@@ -95,6 +95,14 @@ def test_only_a_large_file_on_a_terminal_draws_a_line_and_an_error_erases_it(tmp
     assert line.endswith("0 %")
     assert "\x1b" not in line
     assert not after
+
+
+def test_a_log_gets_a_line_of_progress_every_half_minute(tmp_path):
+    out, seconds = io.StringIO(), 0
+    with show_reading(out, lambda: seconds), track_reading(tmp_path / "a.csv", 2**30) as advance:
+        for seconds in range(121):
+            advance(seconds / 120)
+    assert out.getvalue() == "reading a.csv  25 %\nreading a.csv  50 %\nreading a.csv  75 %\n"
 
 
 def test_check_reads_a_file_once_if_it_is_written_as_declared(tmp_path, shares):
