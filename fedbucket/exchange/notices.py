@@ -77,6 +77,7 @@ WarningCode = Literal[
     "imprecise-evaluation",
     "withheld",
     "missing-sites",
+    "changed-rows",
     "rows-left-out",
     "clipped-values",
     "unfamiliar-inputs",

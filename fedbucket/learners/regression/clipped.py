@@ -24,6 +24,7 @@ from fedbucket.learners.regression.responses import BoundedResponses
 from fedbucket.learners.regression.status import Status, model_tensors
 from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
 from fedbucket.learners.sums.ranges import RangeFinder
+from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.tables.columns import Columns
 from fedbucket.tables.encoding import Floats
 
@@ -36,6 +37,7 @@ _STEPS_PER_ROUND = 0.3
 _QUANTILES = np.array([0.025, 0.16, 0.5, 0.84, 0.975])
 _LEAST_SPREAD = 1e-3  # of a column, over its median
 _NO_SPREAD = 1e-11  # the range rounds saw zeros only
+_DISAGREEMENT = 6  # standard deviations
 
 
 def fit_share(table: Table) -> float:
@@ -53,6 +55,21 @@ def noise_in_cases(study: Study) -> float:
     sums = ClippedSums(Design(study.table))
     per_total = study.noise_at(fit_share(study.table) * _TOTALS / 3)  # rows, responses and exposures share the round
     return float(sums.largest_response * np.sqrt(sums.pieces) * per_total)
+
+
+def counts_disagree(table: Table, state: State) -> bool:
+    """Return whether the totals and the fitting rounds counted different numbers of rows, far beyond their noise.
+
+    Counts of persons are not comparable: the totals have only the share of a person's rows that is complete.
+    """
+    if table.person or table.has_only_curves or table.regression.version == 1:
+        return False
+    flow, first = read_flow(state), float(state["model.counts"][0])
+    if flow is None or not first:  # the round of the totals was void
+        return False
+    # Incomplete rows are counted with at most the fit's whole budget, so their noise bounds that of the totals.
+    first_sd = flow["incomplete"].error * np.sqrt(3 / _TOTALS)
+    return bool(abs(first - flow["used"].value) > _DISAGREEMENT * np.hypot(first_sd, flow["used"].error))
 
 
 class ClippedLearner(SumLearner):

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Category, Table
 from fedbucket.exchange.statement import EXACT_SUMS
+from fedbucket.learners.regression.clipped import counts_disagree
 from fedbucket.learners.regression.long_tails import IGNORED_TAIL, ignores_tail
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.status import Withheld
@@ -22,6 +23,12 @@ SITE_DISCLOSURE = Notice(
     "site-effects",
     "Each site gets its own intercept.",
     "This reveals each site's size, outcome rate and input means, even under secure aggregation.",
+)
+_CHANGED_ROWS = Notice(
+    "changed-rows",
+    "The number of rows changed during the study, because a table was refreshed or a site missed rounds.",
+    "The counts and the estimates describe different rows.",
+    "Do not report the counts, or repeat the study.",
 )
 _OVERDISPERSED = 1.2  # dispersion from which standard errors are a tenth too small
 
@@ -43,6 +50,8 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
         yield WEIGHTED_ROWS
     elif model.is_noised and ignores_tail(model.table):
         yield IGNORED_TAIL
+    if model.is_noised and counts_disagree(model.table, model.state):
+        yield _CHANGED_ROWS
     if model.is_noised or model.table.family != "poisson" or section.robust or model.table.person:
         return
     remedy = "Pass --robust to `fedbucket new`, or set robust = true."

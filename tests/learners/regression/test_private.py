@@ -170,6 +170,26 @@ def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
 
 
 @pytest.mark.parametrize("kind", ["binomial", "poisson", "survival"])
+@pytest.mark.parametrize(("rows_per_person", "first_rows"), [(1, 3000), (1, 4000), (2, 4000)])
+def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_person, first_rows):
+    table, rows = misfit(kind, 4000)
+    table, random = table.model_copy(update={"method": 2}), np.random.default_rng(0)
+    rows.values["marker"][::5] = np.nan
+    if rows_per_person > 1:
+        table, persons = table.model_copy(update={"person": "id"}), np.arange(len(rows)) // rows_per_person
+        rows = replace(rows, persons=persons, weights=person_weights(persons))
+    study = Study(table, 10, 4000, NOISE)
+    learner = learner_for(study)
+    state = learner.initial_state()
+    for round_, planned in enumerate(learner.plan):
+        current = rows.take(slice(first_rows)) if planned.kind in ("ranges", "totals") else rows
+        exact, sd = learner.row_sum(round_, state, Split(current, rows.take(slice(0)))), study.noise_at(planned.share)
+        state = learner.advance(round_, state, Total(exact + sd * random.standard_normal(len(exact)), sd))
+    notes = estimate(RegressionModel(table, state)).notes
+    assert any("number of rows changed" in note for note in notes) == (first_rows < len(rows))
+
+
+@pytest.mark.parametrize("kind", ["binomial", "poisson", "survival"])
 def test_the_stated_noise_of_the_cases_is_their_spread(kind):
     table, random = simulated_table(kind), np.random.default_rng(0)
     rows, study = simulate_rows(kind, 500, random)[0], Study(table, 25, 500, NOISE)
