@@ -72,7 +72,9 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
         outcome = describe_outcome(table, names)
         counted = f"{outcome} adds up to {cases}" if table.family == "poisson" else f"{cases} had {outcome}"
         where = " in the hazard ratios" if table.survival and terms.coefficients else ""
-        divided = ", with each person divided equally among their rows" if names.settings.protects_persons else ""
+        divided = ""
+        if names.settings.protects_persons:
+            divided = ", with each person divided equally among their rows, and incomplete rows not counted"
         yield f"{sentence(rows)}{where}; {counted}{divided}."
 
 
