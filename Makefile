@@ -73,6 +73,8 @@ test-long: $(VENV)/dev azurite transformers  ## the longer tests: whole runs, em
 installation: $(VENV)/dev azurite  ## install each role from the wheel, and the package from the sdist and from git; run the image's steps
 	PIP_COMPILE=false $(BIN)/python -m pytest -q tests/installation
 
+# The slow tests leave over 15 GB of temporary files, which must not be kept in memory.
+test-all: export TMPDIR := $(or $(TMPDIR),/tmp)
 test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow
 	$(PYTEST) -n $(WORKERS) -m "not alone"
 	$(PYTEST) -m alone
