@@ -87,16 +87,16 @@ def time_client(folder: Path, settings: FederationSettings, workers: int) -> tup
     own = validate(ClientSettings, {"id": "large", "data": "large.csv", "dask": {"workers": workers}}, "client.toml")
     learn, learner, digest = TableSums(own, folder, None), learner_of(settings), sha256()
     agreement, state = Agreement(federation=settings.name, task="table"), learner.initial_state()
-    begun = time.perf_counter()
+    start = time.perf_counter()
     list(choose_engine(own, folder)(abs, range(4 * workers)))
-    started = time.perf_counter()
+    ready = time.perf_counter()
     learn.read(settings)
-    seconds = [started - begun, time.perf_counter() - started, 0.0]
+    seconds = [ready - start, time.perf_counter() - ready, 0.0]
     for round_, planned in enumerate(learner.plan):
         assignment = Assignment(agreement, settings, round_, model_file(settings, state, {}), None, NO_CHECKPOINTS)
-        begun = time.perf_counter()
+        start = time.perf_counter()
         total = learn(assignment).difference[SUM]
-        seconds[-1] += time.perf_counter() - begun
+        seconds[-1] += time.perf_counter() - start
         digest.update(total.tobytes())
         state = learner.advance(round_, state, Total(total, learner.study.noise_at(planned.share)))
     close_clusters()

@@ -100,8 +100,8 @@ class DividedSums:
         total, sums = allocate_sums(self._model)
         micro_batch, longest_span = self._own.measure_spans()
         kept = {**sums, SLOTS: torch.from_numpy(rows)}  # shares its memory, so resuming replaces `rows`
-        begun = resume(saves, kept, None)
-        place = {name: begun.get(name, 0) for name in ("slots", "non_finite")}
+        resumed = resume(saves, kept, None)
+        place = {name: resumed.get(name, 0) for name in ("slots", "non_finite")}
         now = partial(snapshot, kept, None, place)
         weights, self._row_error = list_changing_tensors(self._model), None
         while place["slots"] < len(rows):
