@@ -37,13 +37,12 @@ class Miscalibration(NamedTuple):
         return f"{site} ({subject}: {predicted} predicted, {observed} observed)"
 
 
-def find_miscalibration(table: Table, outputs: Floats, rows: Columns) -> Miscalibration | None:
-    """Return the clearest gap between predictions and outcomes that is both large and statistically significant."""
-    return find_miscalibration_in_parts(table, [(outputs, rows)] if len(rows) else [])
+def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -> Miscalibration | None:
+    """Return the clearest gap between predictions and outcomes that is both large and statistically significant.
 
-
-def find_miscalibration_in_parts(table: Table, parts: Iterable[tuple[Floats, Columns]]) -> Miscalibration | None:
-    """Return the same for outputs and rows that come in parts, none of which is empty."""
+    Args:
+        parts: a model's outputs with their rows. None is empty.
+    """
     if not table.classes:
         return _check_mean((outputs[:, 0], rows.values[table.target], rows.weights) for outputs, rows in parts)
     sums = np.zeros((2, len(table.classes)))

@@ -18,10 +18,7 @@ from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import Table, TrainSettings
 from fedbucket.exchange.weights import layout
-from fedbucket.learners.evaluation.site_calibration import (
-    Miscalibration,
-    find_miscalibration_in_parts,
-)
+from fedbucket.learners.evaluation.site_calibration import Miscalibration, find_miscalibration
 from fedbucket.learners.evaluation.table_metrics import measure, score_constant, score_outputs
 from fedbucket.learners.personalization import Indices
 from fedbucket.learners.site import Site, SiteAccess
@@ -131,7 +128,7 @@ class SumSite(Site[Predictor]):
             return None
         model = self.kind.localize(model, self.id)
         parts = (rows for part in self.table_rows.parts() for rows in part if len(rows))
-        return find_miscalibration_in_parts(self.table, ((model.outputs(rows.values), rows) for rows in parts))
+        return find_miscalibration(self.table, ((model.outputs(rows.values), rows) for rows in parts))
 
     def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
         return self.score(model, test)

@@ -41,7 +41,7 @@ class TableRows(ABC):
     """A table's rows, in one or more parts.
 
     Attributes:
-        sampled_share: the share of the rows in the default `sample`.
+        sampled_share: the share of the rows in `sample`.
 
     Example:
         with open_rows("visits.parquet", table) as rows:
@@ -63,10 +63,9 @@ class TableRows(ABC):
         """Yield the result for each part, in order. The function may be pickled and run by the site's workers."""
         return map(function, self.parts())
 
-    def sample(self, most_rows: int | None = None) -> Split:
-        """Return about so many rows of whole persons, the same at every call. None selects `sampled_share`."""
-        rows = self.counts.training + self.counts.held_out
-        return self.sample_share(self.sampled_share if most_rows is None else most_rows / max(rows, 1))
+    def sample(self) -> Split:
+        """Return `sampled_share` of the persons, the same at every call."""
+        return self.sample_share(self.sampled_share)
 
     def sample_share(self, share: float) -> Split:
         """Return a sample that has each person with probability `share`."""

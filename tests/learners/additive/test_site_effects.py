@@ -19,7 +19,7 @@ def unequal_sites(classes=2):
 
 def list_miscalibrated(model, sites):
     outputs = {site: model.at_site(site).predictor.outputs(rows.values) for site, rows in sites.items()}
-    return [site for site, rows in sites.items() if find_miscalibration(model.table, outputs[site], rows)]
+    return [site for site, rows in sites.items() if find_miscalibration(model.table, [(outputs[site], rows)])]
 
 
 @pytest.mark.parametrize("noise_sd", [0.0, 1.3])
@@ -84,7 +84,7 @@ def test_true_risks_are_not_called_miscalibrated(rate):
     table, rows, generator = table_of(INPUTS), draw(200, 0), np.random.default_rng(1)
     for _ in range(1000):
         rows.values["y"][:] = generator.random(200) < rate
-        assert find_miscalibration(table, np.tile([1 - rate, rate], (200, 1)), rows) is None
+        assert find_miscalibration(table, [(np.tile([1 - rate, rate], (200, 1)), rows)]) is None
 
 
 @pytest.mark.parametrize(("factor", "is_found"), [(0.55, True), (0.9, False)])
@@ -92,4 +92,4 @@ def test_a_skewed_amount_is_judged_by_its_ratio(factor, is_found):
     rows = draw(5000, 0, classes=0)
     rows.values["y"][:] = np.exp(1.7 * rows.values["dose"])
     outputs = np.full((5000, 1), factor * rows.values["y"].mean())
-    assert bool(find_miscalibration(table_of(INPUTS, 0), outputs, rows)) == is_found
+    assert bool(find_miscalibration(table_of(INPUTS, 0), [(outputs, rows)])) == is_found
