@@ -194,9 +194,7 @@ def _list_outside(run: Run) -> list[tuple[str, str]]:
     if secure := mapping(run.privacy.get("secure_aggregation")):
         wrong = count(int(number(secure.get("colluding")) or 0), "client")
         shares_noise = number(run.privacy.get("epsilon_if_masks_fail")) is not None
-        effect = (
-            "leaves the ε if secure aggregation fails" if shares_noise else "can reveal single updates, at the same ε"
-        )
+        effect = "leaves only the larger ε" if shares_noise else "can reveal single updates, at the same ε"
         listed.append((f"More than {wrong} colluding, lying or wrong", effect))
     exact = ("Exact figures on test and held-out rows", "computed from the data itself, without noise")
     is_exact = run.by_client or run.tested
