@@ -32,8 +32,7 @@ def command() -> None:
 
     This is the image's entry point. FEDBUCKET_CLIENT holds the text of a client.toml, and the task is in the working
     directory. Logs have the format of the cloud functions. Exits with 0, with 75 if SIGTERM paused training at a
-    checkpoint, or with 1 if anything failed. A failing study does not hold up the others. If a cloud's job stops
-    polling while one of those still runs, it only logs the failure, so that retries do not pile up.
+    checkpoint, or with 1 if anything failed. A failing study does not hold up the others.
 
     FEDBUCKET_POLL_SECONDS limits the polling. Its default is 1800 in a cloud's job, and elsewhere 0, for one poll.
 

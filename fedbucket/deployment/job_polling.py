@@ -30,8 +30,8 @@ class JobPolling:
     def __init__(
         self, environment: Mapping[str, str], clock: Callable[[], float], sleep: Callable[[float], None]
     ) -> None:
-        self._is_in_cloud = "CLOUD_RUN_JOB" in environment or "CONTAINER_APP_JOB_NAME" in environment
-        limit = environment.get(_LIMIT, str(LONG_WAIT if self._is_in_cloud else 0))
+        is_in_cloud = "CLOUD_RUN_JOB" in environment or "CONTAINER_APP_JOB_NAME" in environment
+        limit = environment.get(_LIMIT, str(LONG_WAIT if is_in_cloud else 0))
         if not limit.isdecimal():
             raise SettingsError(_LIMIT, [f"expected whole seconds, such as {LONG_WAIT}, got {limit!r}"])
         self._clock, self._sleep = clock, sleep
@@ -62,10 +62,9 @@ class JobPolling:
 
         Raises:
             ExceptionGroup: the latest failures of single studies, once the other studies need no more polling.
-                In a cloud they are only logged if another study still runs then.
                 Any other error of `sweep` ends the execution at once.
         """
-        failures, has_waited = None, False
+        failures = None
         while True:
             self._is_running = False
             try:
@@ -74,10 +73,7 @@ class JobPolling:
                 failures = group
             if not self._wait_for_next_poll(is_shutting_down):
                 break
-            has_waited = True
-        # A cloud retries a failed execution ten times. Each retry would poll beside the next scheduled execution.
-        would_pile_up = self._is_in_cloud and self._is_running and has_waited and not is_shutting_down()
-        if failures is not None and not would_pile_up:
+        if failures is not None:
             raise failures
 
     def _wait_for_next_poll(self, is_shutting_down: Callable[[], bool]) -> bool:

@@ -88,7 +88,7 @@ def test_after_ready_it_waits_briefly_for_the_study_to_start():
     assert 165 <= sum(slept) <= 180
 
 
-def test_a_cloud_does_not_retry_an_execution_that_polled_up_to_its_limit():
+def test_a_failure_is_raised_also_if_another_study_runs_up_to_the_limit():
     slept = []
     polling = JobPolling(SCHEDULED, lambda: sum(slept), slept.append)
 
@@ -96,5 +96,6 @@ def test_a_cloud_does_not_retry_an_execution_that_polled_up_to_its_limit():
         polling.observe(None, Agreement(federation="healthy", task="table"), has_answered=True)
         raise ExceptionGroup("sweep", [OSError("no table")])
 
-    polling.run(sweep, lambda: False)
+    with pytest.raises(ExceptionGroup):
+        polling.run(sweep, lambda: False)
     assert sum(slept) == 1800
