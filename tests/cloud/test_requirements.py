@@ -9,13 +9,15 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator, Mapping
-from importlib.metadata import PackageNotFoundError, requires
+from importlib.metadata import PackageNotFoundError, distributions, requires
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[2]
@@ -56,9 +58,19 @@ def test_what_the_extras_of_a_function_ask_for_is_pinned_within_their_bounds(fun
 @pytest.mark.parametrize("version", PYTHONS)
 @FUNCTIONS
 def test_a_function_installs_what_its_requirements_require_and_nothing_else(function: str, version: str) -> None:
+    if "encoders" in EXTRAS[function] and find_spec("transformers") is None:
+        pytest.skip("needs the metadata of transformers: make transformers")
     listed = lines(ROOT / function)
     installed = {name for name, each in listed.items() if applies(each, version)}
     assert installed == reached(direct(function), version), "make requirements"
+
+
+def test_the_pins_allow_the_python_of_debian_12():
+    pins = lines(ROOT / "constraints.txt")
+    pinned = [each for each in distributions() if canonicalize_name(each.name) in pins]
+    needed = reached(list(declared("dev")), "3.11")
+    bounds = {canonicalize_name(each.name): SpecifierSet(each.metadata.get("Requires-Python", "")) for each in pinned}
+    assert [name for name, bound in bounds.items() if name in needed and "3.11.2" not in bound] == []
 
 
 def lines(path: Path) -> dict[str, Requirement]:
