@@ -71,7 +71,8 @@ def _run_rank(launch: Launch) -> None:
 
 
 def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = None) -> None:
-    polling = JobPolling(os.environ, time.monotonic, time.sleep)
+    with plain_errors():
+        polling = JobPolling(os.environ, time.monotonic, time.sleep)
     with _open_downloads() as data:
         side = cache(
             partial(job, os.environ, Path.cwd(), data, is_shutting_down, polling.observe, ranks, polling.expect_start)
@@ -80,6 +81,10 @@ def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = N
             polling.run(partial(on_timer, side), is_shutting_down)
         except TrainingPaused:
             raise SystemExit(PAUSED) from None
+        except (FedbucketError, ExceptionGroup) as error:
+            if isinstance(error, ExceptionGroup) and error.split(FedbucketError)[1] is not None:
+                raise  # a bug needs its traceback
+            raise SystemExit(1) from None  # the sweep has logged the error
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 from fedbucket.commands import main
 from fedbucket.exchange import keys
+from fedbucket.exchange.errors import ConsentRefused
 from fedbucket.exchange.probing import answer_key
 from fedbucket.exchange.stores import exists, open_store
 from tests.commands.test_client_run import PLAIN, Own, await_that
@@ -120,16 +121,28 @@ def test_the_doctor_expects_no_event_where_only_a_schedule_starts_jobs(tmp_path:
     assert (found["timer trigger"], found["event trigger"]) == (True, None)
 
 
-def test_what_a_person_must_mend_is_a_failure(own: Own) -> None:
+def test_what_a_person_must_mend_is_a_failure(own: Own, capfd) -> None:
     own.toml.write_text(own.toml.read_text().replace(PLAIN.sha256, "0" * 64))
     status, outcome, said = run(own)
     assert (status, outcome) == (1, "failed")
     assert "ConsentRefused: alder does not agree to orchard" in said
     assert '"outcome": "failed"' in said  # by which infra/modules/functions-azure/alerts.tf knows it
+    assert "Traceback" not in capfd.readouterr().err
 
 
-def test_a_queue_by_a_wrong_url_is_a_failure_that_names_it(own: Own) -> None:
+def test_a_queue_by_a_wrong_url_is_a_failure_that_names_it(own: Own, capfd) -> None:
     status, outcome, said = run(own, FEDBUCKET_QUEUE_URL="objects")
     assert (status, outcome) == (1, "failed")
     assert "objects: expected the URL of a queue" in said
     assert not is_training(own)
+    assert "Traceback" not in capfd.readouterr().err
+
+
+def test_a_bug_keeps_its_traceback(monkeypatch):
+    def fail(_side):
+        raise ExceptionGroup("sweep", [ConsentRefused("no"), ZeroDivisionError()])
+
+    monkeypatch.setattr("fedbucket.commands.client_job.on_timer", fail)
+    monkeypatch.setattr("fedbucket.commands.client_job.logs.log_as_json", lambda: None)
+    monkeypatch.setattr("fedbucket.commands.client_job.heed_sigterm", lambda: lambda: False)
+    assert isinstance(CliRunner().invoke(main, ["client", "job"]).exception, ExceptionGroup)
