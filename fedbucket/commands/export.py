@@ -7,10 +7,12 @@ import click
 
 from fedbucket.commands.naming import RUN, STUDY, NamingCommand
 from fedbucket.commands.terminal import FILE, TASK, plain_errors
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.visible import visible
 from fedbucket.models.site_format import find_client_file, list_unapplied
 from fedbucket.models.table_model import TableModel
+from fedbucket.report.ending import ending
 from fedbucket.report.recorded import Recorded
 from fedbucket.report.text import list_warnings
 from fedbucket.runs import export
@@ -111,6 +113,9 @@ def _export_publication(run: str, federation: str | None, form: str, out: str | 
 
 
 def _print_warnings(found: Recorded) -> None:
+    if not found.finished and all(notice.code != "unfinished" for notice in found.result.notices):
+        remedy = "Export again after the last round, or add --follow."
+        click.echo(Notice("unfinished", ending(found.run), "The export has no results yet.", remedy).line, err=True)
     for line in list_warnings(found.result):
         click.echo(line, err=True)
 

@@ -129,6 +129,15 @@ def test_in_mlflow_a_run_that_goes_on_gets_what_is_new_and_no_number_twice(
     assert (sorted(steps), found.info.status) == ([0, 1, 2, 3, 4], "FINISHED")
 
 
+@pytest.mark.parametrize("rounds", [0, 2])
+def test_the_export_of_an_unfinished_run_says_so_once(run, rounds):
+    assert "Not finished" not in said("export", "clinic", "--to", "csv")
+    summary, lines = json.loads((run / "summary.json").read_text()), (run / "rounds.jsonl").read_text().splitlines(True)
+    (run / "summary.json").write_text(json.dumps({"name": "digits", "settings": summary["settings"]}))
+    (run / "rounds.jsonl").write_text("".join(lines[:rounds]))
+    assert said("export", "clinic", "--to", "csv").count("warning: Not finished") == 1
+
+
 def test_a_server_that_does_not_answer_is_named_in_a_sentence() -> None:
     pytest.importorskip("mlflow", reason="mlflow is not installed")
     told = said("export", "clinic", "--to", "mlflow", "--out", "http://127.0.0.1:9", status=1)
