@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager
+from functools import partial
 from multiprocessing import get_context
 from multiprocessing.context import BaseContext
 from multiprocessing.forkserver import ensure_running
@@ -28,17 +29,14 @@ _SHUTDOWN_SECONDS = 5
 
 
 class _TrackingContext:
-    """A multiprocessing context that lists the processes created through it, so that they can be terminated.
-
-    `ProcessPoolExecutor.terminate_workers` replaces this from Python 3.14 on.
-    """
+    """A multiprocessing context whose processes clean up at their end, and are listed for termination."""
 
     def __init__(self, context: BaseContext) -> None:
         self._context: Any = context
         self.processes: list[BaseProcess] = []
 
-    def Process(self, *arguments: Any, **options: Any) -> BaseProcess:  # noqa: N802
-        self.processes.append(self._context.Process(*arguments, **options))
+    def Process(self, *, target: Callable[..., None], **options: Any) -> BaseProcess:  # noqa: N802
+        self.processes.append(self._context.Process(target=partial(workers.serve, target), **options))
         return self.processes[-1]
 
     def __getattr__(self, name: str) -> Any:

@@ -3,8 +3,8 @@
 import os
 import sys
 import time
+from collections.abc import Callable
 from functools import partial
-from multiprocessing.util import Finalize
 from typing import Any
 
 import numpy as np
@@ -92,6 +92,14 @@ class Worker:
 _worker: Worker | None = None
 
 
+def serve(main: Callable[..., None], *arguments: Any) -> None:
+    """Run a worker's main function, and then stop its Dask clusters: a worker runs no atexit handlers."""
+    try:
+        main(*arguments)
+    finally:
+        close_clusters()
+
+
 def initialize(federation: FederationFolder, run: RunFolder, environment: dict[str, str]) -> None:
     """Set up this process as a worker, with the run's environment, its own random numbers and one thread."""
     global _worker
@@ -102,7 +110,6 @@ def initialize(federation: FederationFolder, run: RunFolder, environment: dict[s
     np.random.seed()  # otherwise the tasks of all workers, which are forks of one process, would draw the same numbers
     share_accountant_cache(run.accounting)
     log_beside_the_line()
-    Finalize(None, close_clusters, exitpriority=100)  # a worker runs no atexit handlers
     _worker = Worker(federation, run, LocalSites(federation, run))
     # Clients run in parallel already, and one thread gives the same order of additions on every machine.
     _worker.learner.kind.set_threads(1)

@@ -167,3 +167,16 @@ def test_a_script_without_a_main_guard_runs_once(tmp_path: Path, more: str) -> N
 @pytest.mark.lengthy
 def test_when_one_worker_dies_the_others_end_and_the_run_continues(tmp_path: Path) -> None:
     assert "with 1" in run_unguarded_script(tmp_path, ONE_WAITS_AND_ONE_DIES)
+
+
+@pytest.mark.lengthy
+def test_a_worker_closes_its_clusters_when_it_ends():
+    script = """
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+from fedbucket.local import pool, workers
+workers.close_clusters = lambda: print("closed")
+with ProcessPoolExecutor(1, pool._TrackingContext(get_context("fork"))) as executor:
+    executor.submit(print, "worked").result()
+"""
+    assert subprocess.check_output([sys.executable, "-c", script], text=True).split() == ["worked", "closed"]
