@@ -38,6 +38,7 @@ def describe_flow(
     is_local: bool = False,
     columns: Mapping[str, Sequence[str]] | None = None,
     sites: Mapping[str, Mapping[str, Estimate]] | None = None,
+    rows_changed: bool = False,
 ) -> dict[str, Any]:
     """Return the field `row_flow`, and the same as `tables`.
 
@@ -47,6 +48,7 @@ def describe_flow(
         is_local: whether the counts come from the files themselves, and not from the study's sums.
         columns: those behind each reason. None takes what the settings tell.
         sites: each site's own `counts`, if the study releases them.
+        rows_changed: whether the counts clearly differ between fitting rounds.
     """
     unit = "persons" if settings.protects_persons else "rows"
     warning = _describe_absences(absences) if absences and absences.missed else None
@@ -58,6 +60,7 @@ def describe_flow(
         "rounds": None if absences is None else absences.rounds,
         "missing_sites": None if absences is None else absences.missed,
         "warning": warning,
+        "rows_changed": rows_changed,
         "columns": columns,
         "site_warnings": [loss for loss in losses if loss],
         "empty_sites": [site for site, own in (sites or {}).items() if not own["used"].error and not own["used"].value],

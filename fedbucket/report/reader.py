@@ -16,7 +16,7 @@ from fedbucket.report.lines import privacy_of
 from fedbucket.report.round_findings import is_incomplete, rounds_reading
 from fedbucket.report.study_notices import add_study_notices
 from fedbucket.results.exhibits import Exhibit, LinePlot, Table
-from fedbucket.results.flow import Flow, build_flow, read_counts, warn_of_loss
+from fedbucket.results.flow import CHANGED_ROWS, Flow, build_flow, read_counts, warn_of_loss
 from fedbucket.results.lenient import names
 from fedbucket.results.names import Names
 from fedbucket.results.privacy import Privacy, read_privacy
@@ -110,6 +110,8 @@ def _read_own_findings(settings: FederationSettings, fields: Mapping[str, Any], 
 def _list_flow_notices(row_flow: Mapping[str, Any]) -> Iterator[Notice]:
     if row_flow.get("warning"):
         yield Notice("missing-sites", row_flow["warning"])
+    if row_flow.get("rows_changed"):
+        yield CHANGED_ROWS
     yield from (Notice("rows-left-out", text) for text in names(row_flow.get("site_warnings")))
 
 

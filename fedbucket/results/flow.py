@@ -25,6 +25,12 @@ AFTER_INCLUSION = {
     "unpredicted": "No event at the site, or no follow-up up to the horizon",
     "undeclared": "Beyond the declared number",
 }
+CHANGED_ROWS = Notice(
+    "changed-rows",
+    "The number of rows changed during the study, because a table was refreshed or a site missed rounds.",
+    "The counts and the estimates may describe different rows, and the change alone can make a fit fail.",
+    "Repeat the study, and refresh tables only between studies.",
+)
 _CLEAR = 4.0  # standard deviations of noise
 _MOST_COLUMNS = 5  # in a reason
 _MARGINS = (

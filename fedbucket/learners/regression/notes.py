@@ -12,6 +12,7 @@ from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.status import Withheld
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.models.coefficients import WARNING, WEIGHTED_ROWS, list_some
+from fedbucket.results.flow import CHANGED_ROWS
 
 METHOD_NAMES = {  # by family: the usual name, and what is estimated
     "binomial": ("Logistic regression", "odds ratios"),
@@ -23,12 +24,6 @@ SITE_DISCLOSURE = Notice(
     "site-effects",
     "Each site gets its own intercept.",
     "This reveals each site's size, outcome rate and input means, even under secure aggregation.",
-)
-_CHANGED_ROWS = Notice(
-    "changed-rows",
-    "The number of rows changed during the study, because a table was refreshed or a site missed rounds.",
-    "The counts and the estimates describe different rows.",
-    "Do not report the counts, or repeat the study.",
 )
 _OVERDISPERSED = 1.2  # dispersion from which standard errors are a tenth too small
 
@@ -51,7 +46,7 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
     elif model.is_noised and ignores_tail(model.table):
         yield IGNORED_TAIL
     if model.is_noised and counts_disagree(model.table, model.state):
-        yield _CHANGED_ROWS
+        yield CHANGED_ROWS
     if model.is_noised or model.table.family != "poisson" or section.robust or model.table.person:
         return
     remedy = "Pass --robust to `fedbucket new`, or set robust = true."

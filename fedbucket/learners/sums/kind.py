@@ -26,6 +26,7 @@ from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import FITTED_ROUNDS, Study, SumLearner, run_in_memory, study_of
 from fedbucket.learners.sums.min_rows import SplitBy, list_numbers
 from fedbucket.learners.sums.per_site import PerSiteLearner, read_sites
+from fedbucket.learners.sums.row_changes import have_rows_changed
 from fedbucket.learners.sums.row_flow import FlowCountingLearner, read_flow
 from fedbucket.models.table_model import Predictor, TableModel, check_tensors
 from fedbucket.results.flow import list_columns
@@ -208,9 +209,10 @@ class SumKind(ModelKind):
             if own_state is not None and rows is not None:
                 sites[site] = self.count_fates(own_state, {"used": rows}) or {"used": rows}
         absences = read_absences(store, self.settings, self.plan, round_)
-        return describe_flow(
-            self.settings, self.count_fates(state, own), absences, columns=self.list_flow_columns(), sites=sites
-        )
+        has_all_sites = absences is not None and not any("fitting" in missed for missed in absences.missed.values())
+        rows_changed = has_all_sites and have_rows_changed(store, self.settings.name, self.plan, round_, state)
+        counts, columns = self.count_fates(state, own), self.list_flow_columns()
+        return describe_flow(self.settings, counts, absences, columns=columns, sites=sites, rows_changed=rows_changed)
 
     def count_fates(self, state: State, own: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
         """Return the flow of rows in a state, with the kind's `own` counts; None if the study does not count it."""

@@ -27,8 +27,8 @@ from fedbucket.tables.encoding import Floats
 from fedbucket.tables.left_out import LeftOut
 
 FATES = (*LeftOut._fields, "incomplete", "used")
-_FLOW = "flow.counts"  # shape (2, fates): the counts, and the standard deviation of their noise
-_COVERAGE = "flow.coverage"  # the share of the declared rows whose clients the counts are from; 0 before any
+FLOW = "flow.counts"  # shape (2, fates): the counts, and the standard deviation of their noise
+FLOW_COVERAGE = "flow.coverage"  # the share of the declared rows whose clients the counts are from; 0 before any
 _USED_SHARE = (0.005, 0.03)  # the least and the most of w²
 _USED_PRECISION = 0.02  # standard deviation of the count of used rows, relative to the declared ones
 _LEFT_OUT_SHARE = 0.1  # the squared weight of a left-out row under the secret hold-out rule
@@ -75,7 +75,7 @@ class FlowCountingLearner(SumLearner):
         )
 
     def initial_state(self) -> State:
-        return {**self.learner.initial_state(), _FLOW: np.zeros((2, len(FATES))), _COVERAGE: np.zeros(1)}
+        return {**self.learner.initial_state(), FLOW: np.zeros((2, len(FATES))), FLOW_COVERAGE: np.zeros(1)}
 
     def row_sum(self, round_: int, state: State, split: Split) -> Floats:
         state = _without_flow(self.sanitize(state))
@@ -115,11 +115,11 @@ class FlowCountingLearner(SumLearner):
             return {}
         units = 1 / np.where(self._weights > 0, self._norm * self._weights, np.inf)
         counts, sds = np.clip(total.values[-len(FATES) :], -1e30, 1e30) * units, total.noise_sd * units
-        earlier, earlier_sds = state[_FLOW]
-        if total.noise_sd and total.coverage == state[_COVERAGE][0] == 1:
+        earlier, earlier_sds = state[FLOW]
+        if total.noise_sd and total.coverage == state[FLOW_COVERAGE][0] == 1:
             weight = earlier_sds[0] ** 2 / (earlier_sds[0] ** 2 + sds[0] ** 2)
             counts, sds = earlier + weight * (counts - earlier), math.sqrt(weight) * sds
-        return {_FLOW: np.array([counts, sds]), _COVERAGE: np.array([total.coverage])}
+        return {FLOW: np.array([counts, sds]), FLOW_COVERAGE: np.array([total.coverage])}
 
     def _count_units(self, rows: Columns) -> float:
         """Return the number of rows or, if they are the protected unit, of persons."""
@@ -130,10 +130,10 @@ class FlowCountingLearner(SumLearner):
 
 def read_flow(state: State) -> dict[str, Estimate] | None:
     """Return the count of each of `FATES` in the newest fitting round; None if there was none, or none is counted."""
-    if _FLOW not in state or not state[_COVERAGE][0]:
+    if FLOW not in state or not state[FLOW_COVERAGE][0]:
         return None
-    return {fate: around(*pair).within(0) for fate, pair in zip(FATES, state[_FLOW].T.tolist(), strict=True)}
+    return {fate: around(*pair).within(0) for fate, pair in zip(FATES, state[FLOW].T.tolist(), strict=True)}
 
 
 def _without_flow(state: State) -> State:
-    return {name: tensor for name, tensor in state.items() if name not in (_FLOW, _COVERAGE)}
+    return {name: tensor for name, tensor in state.items() if name not in (FLOW, FLOW_COVERAGE)}
