@@ -155,7 +155,7 @@ def test_an_accepted_study_is_answered_with_and_without_any_row(model, data, ext
         NUMERIC | {"range": [0, 1e-300]},
         NUMERIC | {"centre": 0, "scale": 1e-300},
         NUMERIC | {"missing": 1e300},
-        {"kind": "date", "format": "%d %d"},
+        {"kind": "date", "format": "%Y %d %d"},
         {"kind": "date", "format": "%Q"},
     ],
 )
