@@ -7,9 +7,11 @@ enough to meet another member's job on the default schedule, whatever the offset
 from collections.abc import Callable, Mapping
 from math import ceil, inf
 
+from fedbucket.client import round_status
+from fedbucket.client.attempts import has_failed
 from fedbucket.client.context import Client
 from fedbucket.exchange import keys
-from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.errors import SettingsError, TaskError
 from fedbucket.exchange.public import newest_model
 from fedbucket.exchange.settings import Agreement
 from fedbucket.exchange.stores import exists
@@ -43,14 +45,19 @@ class JobPolling:
         self._is_running = False
 
     def observe(self, client: Client, agreement: Agreement, has_answered: bool) -> None:
-        """Note the outcome of one federation's sweep."""
+        """Note the outcome of one federation's sweep; raises TaskError while a failed round waits for its retry."""
         if has_answered:
             self._active_at, self._wait = self._clock(), self._wait_after_answer
             self._is_running = True
             self._start_expected_until = -inf
-        elif not self._is_running:
-            parent, name = client.open_parent(agreement), agreement.federation
-            self._is_running = not exists(parent, str(keys.Finished(name))) and newest_model(parent, name) is not None
+            return
+        parent, name = client.open_parent(agreement), agreement.federation
+        round_ = None if exists(parent, str(keys.Finished(name))) else newest_model(parent, name)
+        if round_ is None:
+            return
+        self._is_running = True
+        if has_failed(client.state, name, round_) and not round_status.has_answered(client, parent, name, round_):
+            raise TaskError(f"{name}: round {round_} has failed and is still unanswered: fix the error logged earlier")
 
     def expect_start(self) -> None:
         """Note that the member has just answered "ready". If it was the last to do so, the first round follows."""

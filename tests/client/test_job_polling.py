@@ -10,6 +10,7 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import Agreement
 from fedbucket.exchange.stores import open_store
+from fedbucket.exchange.stores.memory import MemoryStore
 
 SCHEDULED = {"CLOUD_RUN_JOB": "job"}
 
@@ -21,7 +22,7 @@ def execute(folder, environment, due, is_finished=False, stopped_at=inf):
     if is_finished:
         parent.create(str(keys.Finished("study")), b"{}")
     polling = JobPolling(environment, lambda: sum(slept), slept.append)
-    client = SimpleNamespace(open_parent=lambda _: parent)
+    client = SimpleNamespace(open_parent=lambda _: parent, state=MemoryStore(lambda: 0.0))
 
     def sweep():
         is_due = bool(steps) and steps[0] <= sum(slept)

@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from fedbucket.client.attempts import attempting, is_attempt_running
 from fedbucket.commands import main
 from fedbucket.exchange import keys
-from fedbucket.exchange.errors import ConsentRefused
+from fedbucket.exchange.errors import ConsentRefused, TaskError
 from fedbucket.exchange.probing import answer_key
 from fedbucket.exchange.stores import exists, open_store
 from tests.commands.test_client_run import PLAIN, Own, await_that
@@ -136,6 +137,19 @@ def test_a_queue_by_a_wrong_url_is_a_failure_that_names_it(own: Own, capfd) -> N
     assert "objects: expected the URL of a queue" in said
     assert not is_training(own)
     assert "Traceback" not in capfd.readouterr().err
+
+
+@pytest.mark.lengthy
+def test_the_retry_of_a_failed_round_fails_until_the_round_is_answered(own):
+    with pytest.raises(TaskError), attempting(open_store(own.state), "orchard", 0, time_limit=0):
+        raise TaskError("no table")
+    status, outcome, said = run(own)
+    assert (status, outcome) == (1, "failed")
+    assert "still unanswered" in said
+    own.toml.write_text(own.toml.read_text().replace("time_limit = 600", "time_limit = 1"))
+    await_that(lambda: not is_attempt_running(open_store(own.state), "orchard", 0, 1))
+    assert run(own)[:2] == (0, "done")
+    assert exists(own.parent, str(keys.Answer("orchard", "alder", 0)))
 
 
 def test_a_bug_keeps_its_traceback(monkeypatch):

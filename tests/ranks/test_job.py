@@ -139,7 +139,9 @@ def job(tmp_path_factory):
         finally:
             process.terminate()
     (folder / "job.log").write_text(log)
-    assert process.returncode == 0, log
+    assert process.returncode == 1, log
+    (failure,) = json.loads(log.splitlines()[-1])["message"].split("; ")  # all other studies have recovered
+    assert "other-rows: round 0 has failed" in failure
     observed = [json.loads(line) for line in (folder / "observed.jsonl").read_text().splitlines()]
     return SimpleNamespace(members=members, log=log, observed=observed)
 
