@@ -78,6 +78,7 @@ WarningCode = Literal[
     "withheld",
     "missing-sites",
     "changed-rows",
+    "outcome-count",
     "rows-left-out",
     "clipped-values",
     "unfamiliar-inputs",

@@ -18,8 +18,12 @@ from tests.support.tables import PATIENTS, PRIVACY, TableFederation, patients, s
 MODELS = {"additive": {}, "glm": {"model": "glm", "glm": {"family": "binomial", "version": 2}}}
 
 
-def list_codes(folder, model, privacy, rows=1000, at=-2, absent="", masked=False):
-    """Return the codes of a result's notices. At the fitting round `at`, site a gets `rows` and `absent` misses it."""
+def list_codes(*arguments, **options):
+    return [notice.code for notice in run_study(*arguments, **options).notices]
+
+
+def run_study(folder, model, privacy, rows=1000, at=-2, absent="", masked=False):
+    """Return a study's result. At the fitting round `at`, site a gets `rows` and `absent` misses it."""
     table = schema(PATIENTS, method=2, **MODELS[model])
     settings = table_settings(rounds=8, quorum=2 + masked, masked=masked, table=table, privacy=privacy)
     federation = TableFederation(folder, settings)
@@ -32,7 +36,7 @@ def list_codes(folder, model, privacy, rows=1000, at=-2, absent="", masked=False
         return absent
 
     run_with_absences(federation, refresh)
-    return [notice.code for notice in read_result(*read_bucket(federation.parent_bucket, "study")).notices]
+    return read_result(*read_bucket(federation.parent_bucket, "study"))
 
 
 @pytest.mark.lengthy
@@ -43,6 +47,12 @@ def list_codes(folder, model, privacy, rows=1000, at=-2, absent="", masked=False
 )
 def test_a_result_warns_once_if_a_table_changed_its_size(tmp_path, model, privacy, rows, at, masked):
     assert list_codes(tmp_path, model, privacy, rows, at, masked=masked).count("changed-rows") == (rows != 1000)
+
+
+@pytest.mark.lengthy
+def test_a_fit_that_fails_after_a_late_refresh_names_that_cause(tmp_path):
+    result = run_study(tmp_path, "glm", NO_PRIVACY, 900, at=-1)
+    assert any("If a table changed in the last rounds" in warning for warning in result.warnings)
 
 
 @pytest.mark.lengthy

@@ -60,9 +60,9 @@ def noise_in_cases(study: Study) -> float:
 def counts_disagree(table: Table, state: State) -> bool:
     """Return whether the totals and the fitting rounds counted different numbers of rows, far beyond their noise.
 
-    Counts of persons are not comparable: the totals have only the share of a person's rows that is complete.
+    Counts of persons can differ in unchanged tables: the totals have only the complete share of a person's rows.
     """
-    if table.person or table.has_only_curves or table.regression.version == 1:
+    if table.has_only_curves or table.regression.version == 1:
         return False
     flow, first = read_flow(state), float(state["model.counts"][0])
     if flow is None or not first:  # the round of the totals was void

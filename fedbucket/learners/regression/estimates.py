@@ -12,6 +12,7 @@ from fedbucket.learners.regression.site_estimates import estimate_by_site
 from fedbucket.learners.regression.status import USABLE, Status, Withheld
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.models.coefficients import Coefficient, CurvePoint, Estimates, Ratio, list_some
+from fedbucket.wording import count
 
 _RATIOS: dict[str | None, Ratio] = {"binomial": "odds ratio", "poisson": "rate ratio", None: "hazard ratio"}
 
@@ -31,6 +32,7 @@ _WITHHELD_TERM = {
     Withheld.INSEPARABLE: "it cannot be separated from site or from other inputs, as when it is constant within sites",
     Withheld.DEPENDS_ON_WITHHELD: "it depends on a term whose interval is withheld",
 }
+_LATE_REFRESH = "If a table changed in the last rounds, that can be the cause: repeat the study."
 
 
 def estimate(model: RegressionModel) -> Estimates:
@@ -77,10 +79,13 @@ def describe_problem(model: RegressionModel) -> str | None:
         ),
         Status.SEPARATED: (
             f"Separation: the coefficients of {named} grow without limit, as they predict some outcomes perfectly. "
-            "Merge rare levels, remove the term, or set a ridge penalty."
+            f"Merge rare levels, remove the term, or set a ridge penalty. {_LATE_REFRESH}"
         ),
         Status.TOO_FEW_ROWS: "There are too few complete rows, or no events among them, for this number of terms.",
-        Status.NOT_CONVERGED: f"The fit has not converged after {model.fitted_rounds} fitting rounds: it needs more.",
+        Status.NOT_CONVERGED: (
+            f"The fit has not converged after {count(model.fitted_rounds, 'fitting round')}: it needs more. "
+            f"{_LATE_REFRESH}"
+        ),
     }[model.status]
 
 

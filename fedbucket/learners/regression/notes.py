@@ -46,7 +46,7 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
     elif model.is_noised and ignores_tail(model.table):
         yield IGNORED_TAIL
     if model.is_noised and counts_disagree(model.table, model.state):
-        yield CHANGED_ROWS
+        yield from _warn_of_counts(model)
     if model.is_noised or model.table.family != "poisson" or section.robust or model.table.person:
         return
     remedy = "Pass --robust to `fedbucket new`, or set robust = true."
@@ -63,6 +63,20 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
             f"The counts are overdispersed (dispersion {dispersion:.3g}, where a Poisson model assumes 1).",
             f"Standard errors should be about {math.sqrt(dispersion):.2g} times as large, and p-values are too small.",
             remedy,
+        )
+
+
+def _warn_of_counts(model: RegressionModel) -> Iterator[Notice]:
+    """Yield what it means that a private fit's totals are from another number of rows or persons than its estimates."""
+    if not model.table.person:
+        yield CHANGED_ROWS
+    elif model.table.family != "gaussian":
+        persons = max(0, round(float(model.state["model.counts"][0]), -1))
+        yield Notice(
+            "outcome-count",
+            f"The outcome was counted in the equivalent of about {persons:,.0f} persons, which differs from the fit.",
+            "Some persons have incomplete rows, a table was refreshed, or a site missed rounds.",
+            "Do not divide that count by the persons in the fit.",
         )
 
 

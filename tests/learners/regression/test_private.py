@@ -170,11 +170,15 @@ def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
 
 
 @pytest.mark.parametrize("kind", ["binomial", "poisson", "survival"])
-@pytest.mark.parametrize(("rows_per_person", "first_rows"), [(1, 3000), (1, 4000), (2, 4000)])
-def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_person, first_rows):
+@pytest.mark.parametrize(
+    ("rows_per_person", "first_rows", "has_gaps"),
+    [(1, 3000, True), (1, 4000, True), (2, 4000, True), (2, 3000, False), (2, 4000, False)],
+)
+def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_person, first_rows, has_gaps):
     table, rows = misfit(kind, 4000)
     table, random = table.model_copy(update={"method": 2}), np.random.default_rng(0)
-    rows.values["marker"][::5] = np.nan
+    if has_gaps:
+        rows.values["marker"][::3] = np.nan
     if rows_per_person > 1:
         table, persons = table.model_copy(update={"person": "id"}), np.arange(len(rows)) // rows_per_person
         rows = replace(rows, persons=persons, weights=person_weights(persons))
@@ -185,8 +189,9 @@ def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_perso
         current = rows.take(slice(first_rows)) if planned.kind in ("ranges", "totals") else rows
         exact, sd = learner.row_sum(round_, state, Split(current, rows.take(slice(0)))), study.noise_at(planned.share)
         state = learner.advance(round_, state, Total(exact + sd * random.standard_normal(len(exact)), sd))
-    notes = estimate(RegressionModel(table, state)).notes
-    assert any("number of rows changed" in note for note in notes) == (first_rows < len(rows))
+    notes, has_grown = estimate(RegressionModel(table, state)).notes, first_rows < len(rows)
+    assert any("number of rows changed" in note for note in notes) == (has_grown and not table.person)
+    assert any("outcome was counted in" in note for note in notes) == bool(table.person and (has_grown or has_gaps))
 
 
 @pytest.mark.parametrize("kind", ["binomial", "poisson", "survival"])
