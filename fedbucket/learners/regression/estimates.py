@@ -12,7 +12,6 @@ from fedbucket.learners.regression.site_estimates import estimate_by_site
 from fedbucket.learners.regression.status import USABLE, Status, Withheld
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.models.coefficients import Coefficient, CurvePoint, Estimates, Ratio, list_some
-from fedbucket.wording import count
 
 _RATIOS: dict[str | None, Ratio] = {"binomial": "odds ratio", "poisson": "rate ratio", None: "hazard ratio"}
 
@@ -83,8 +82,8 @@ def describe_problem(model: RegressionModel) -> str | None:
         ),
         Status.TOO_FEW_ROWS: "There are too few complete rows, or no events among them, for this number of terms.",
         Status.NOT_CONVERGED: (
-            f"The fit has not converged after {count(model.fitted_rounds, 'fitting round')}: it needs more. "
-            f"{_LATE_REFRESH}"
+            f"The fit has not converged after {model.fitted_rounds} fitting round{'s' * (model.fitted_rounds != 1)}: "
+            f"it needs more. {_LATE_REFRESH}"
         ),
     }[model.status]
 
