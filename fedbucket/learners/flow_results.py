@@ -60,7 +60,7 @@ def describe_flow(
         "rounds": None if absences is None else absences.rounds,
         "missing_sites": None if absences is None else absences.missed,
         "warning": warning,
-        "rows_changed": rows_changed,
+        "rows_changed": rows_changed or None,  # counts cannot show that the rows stayed the same
         "columns": columns,
         "site_warnings": [loss for loss in losses if loss],
         "empty_sites": [site for site, own in (sites or {}).items() if not own["used"].error and not own["used"].value],

@@ -74,7 +74,9 @@ def test_a_result_opens_without_the_earlier_models(tmp_path):
     store, kind = TableFederation(tmp_path, settings).run().parent_bucket, kind_of(settings)
     key, archive = str(keys.Model("study", settings.total_rounds)), MemoryStore(lambda: 0.0)
     archive.create(key, store.read(key))
-    assert kind.read_results(archive, settings.total_rounds) == kind.read_results(store, settings.total_rounds)
+    results = kind.read_results(archive, settings.total_rounds)
+    assert results == kind.read_results(store, settings.total_rounds)
+    assert results["row_flow"]["rows_changed"] is None
 
 
 @pytest.mark.parametrize(("shift", "alarms"), [(0, 0), (6, 300)])
