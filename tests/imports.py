@@ -15,7 +15,7 @@ NOT_SOURCE = {"build", "dist", "runs"}
 
 # Every package has one place, from the bottom up. It may import only packages in earlier rows.
 LAYERS: Sequence[set[str]] = (
-    {"aliases", "files", "wording"},
+    {"aliases", "files", "loopback", "wording"},
     {"exchange"},
     {"extras", "tables"},
     {"aggregator", "client", "extraction"},

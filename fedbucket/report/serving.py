@@ -4,6 +4,7 @@ from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from fedbucket.exchange.errors import FedbucketError
+from fedbucket.loopback import LoopbackServer
 from fedbucket.report.html import fill
 from fedbucket.report.page import render
 from fedbucket.report.recorded import Recorded
@@ -54,4 +55,4 @@ def page_server(look: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer
         def log_message(self, *_: object) -> None:
             """Log no requests."""
 
-    return ThreadingHTTPServer((_HERE[0], 0), Handler)
+    return LoopbackServer(0, Handler)

@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import partial
 from http import HTTPStatus
-from http.server import ThreadingHTTPServer
 from io import BytesIO
 from pathlib import Path
 from threading import Lock
@@ -40,6 +39,7 @@ from fedbucket.emulators.stores.gcs_requests import (
     unchunked,
     with_destination,
 )
+from fedbucket.loopback import LoopbackServer
 
 PAGE = 1000  # objects of a listing, as in Cloud Storage
 _LISTING = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o")
@@ -252,16 +252,11 @@ class Guard(RequestHandler):  # type: ignore[misc]
         super().end_headers()
 
 
-class _Server(ThreadingHTTPServer):
-    daemon_threads = True
-    request_queue_size = 256
-
-
 def main() -> None:
     logging.disable(logging.CRITICAL)
     port, *folder = sys.argv[1:]
     storage = Kept(Path(folder[0])) if folder else Memory()
-    serve(_Server(("127.0.0.1", int(port)), partial(Guard, storage)))
+    serve(LoopbackServer(int(port), partial(Guard, storage)))
 
 
 if __name__ == "__main__":
