@@ -23,6 +23,7 @@ from fedbucket.tables.raw import thousands_mark
 from fedbucket.tables.sources import Source, declaration_of, read_names
 
 _MAX_CODES = 10  # distinct values that may be classes or codes
+_DIGITS, _YES_NO = {"0", "1"}, {"yes", "y", "no", "n"}
 _PLAIN = re.compile(r"-?\d+([.,]\d+)?")
 
 
@@ -198,9 +199,13 @@ class Sites:
 
     def _compare_levels(self, name: str) -> Iterator[str]:
         keys = [set(map(level_key, texts)) - {""} for texts in self.values(name)]
-        keys = [each for each in keys if len(each) > 1]
         merged = _merge_booleans(sorted(set().union(*keys)))
-        keys = [{merged.get(key, key) for key in each} for each in keys]
+        if merged.keys() & _DIGITS and merged.keys() & _YES_NO:  # a form's codes need not follow SQL's
+            yield (
+                "has both digits and yes/no, and 1 is read as yes: if a file's 1 means no, declare `levels` in "
+                f"{column_heading(name)}"
+            )
+        keys = [{merged.get(key, key) for key in each} for each in keys if len(each) > 1]
         if disjoint := next(((one, other) for one in keys for other in keys if not one & other), None):
             yield (
                 f"has {min(disjoint[0])!r} in one file and {min(disjoint[1])!r} in another, and no value in both: "
@@ -238,18 +243,24 @@ def _choose_spellings(counts: Counter[str]) -> dict[str, str]:
     for text, _ in counts.most_common():
         key, tidy = level_key(text), tidy_text(text)
         spellings.setdefault(key, key if _PLAIN.fullmatch(tidy) else word(tidy))
-    return spellings | {key: spellings[kept] for key, kept in _merge_booleans(list(spellings)).items()}
+    return spellings | {key: spellings.get(kept, kept) for key, kept in _merge_booleans(list(spellings)).items()}
 
 
 def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
     """Return the level that each key is read as, if all are yes/no, true/false or the like; otherwise nothing.
 
-    Digits are not merged with strings: the site must confirm which of 0 and 1 means yes.
+    The levels are words even beside 0 and 1, which would make the column numeric. There, a letter needs its opposite:
+    "t" or "n" alone may be a third level.
     """
     present = set(keys) - {""}
+    implied: set[str] = set()
+    if present & _DIGITS:
+        if len(present) <= 2 or any(len(present & letters) == 1 for letters in ({"y", "n"}, {"t", "f"})):
+            return {}
+        implied = {"no", "yes"} if present & _YES_NO else {"false", "true"}
     for pair in (("no", "yes"), ("false", "true")):
         places = index_levels(pair)[1]
-        if set(pair) <= present <= places.keys() - {"0", "1"}:
+        if set(pair) <= present | implied <= places.keys():
             return {key: pair[places[key]] for key in present}
     return {}
 

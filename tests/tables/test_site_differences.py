@@ -1,5 +1,7 @@
 """What `new` makes of sites that write one column differently."""
 
+import pytest
+
 from fedbucket.tables.checking import check
 from fedbucket.tables.proposal import propose
 
@@ -18,6 +20,29 @@ def test_spellings_of_yes_and_no_become_two_levels_that_every_site_fits(tmp_path
     assert proposal.table.columns["smoker"].levels == proposal.table.classes == ("no", "yes")
     assert not proposal.doubtful
     assert [check(file, proposal.table).classes for file in files] == [{"no": 60, "yes": 60}] * 3
+
+
+@pytest.mark.parametrize(
+    ("spelling", "levels", "needs_confirming"),
+    [
+        (("false", "true"), ("false", "true"), False),
+        (("f", "t"), ("false", "true"), False),
+        (("False", "False"), ("false", "true"), False),
+        (("no", "yes"), ("no", "yes"), True),
+        (("N", "Y"), ("no", "yes"), True),
+    ],
+)
+def test_one_sites_digits_and_anothers_booleans_become_two_levels(tmp_path, spelling, levels, needs_confirming):
+    files = [write_site(tmp_path / "digits", ("0", "1")), write_site(tmp_path / "words", spelling)]
+    proposal = propose(files)
+    assert proposal.table.columns["smoker"].levels == proposal.table.classes == levels
+    assert ("1 is read as yes" in proposal.doubtful.get("smoker", "")) == needs_confirming
+    assert check(files[0], proposal.table).classes == dict.fromkeys(levels, 60)
+
+
+def test_a_single_letter_beside_digits_stays_a_level(tmp_path):
+    proposal = propose([write_site(tmp_path / "a", ("0", "1")), write_site(tmp_path / "b", ("1", "T"))])
+    assert proposal.table.classes == ("0", "1", "T")
 
 
 def test_other_codes_are_not_taken_for_yes_and_no(tmp_path):
