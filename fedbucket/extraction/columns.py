@@ -14,7 +14,7 @@ from typing import Any
 import pyarrow as pa
 
 from fedbucket.exchange.errors import FedbucketError
-from fedbucket.extraction.special_values import choose_cleaner
+from fedbucket.extraction.special_values import choose_cleaner, is_calendar_interval
 from fedbucket.tables.normalising import tidy_text
 from fedbucket.tables.raw import typed_text
 
@@ -30,6 +30,7 @@ _POSTGRESQL_TYPES: Mapping[int, Any] = {  # by the type's object identifier in p
     1184: pa.timestamp("us", "UTC"),
 }
 _POSTGRESQL_NUMERIC = 1700
+_MONTH = timedelta(days=30)  # as the drivers convert it
 _MAX_PRECISION = 38  # digits of Arrow's decimal128
 
 
@@ -57,12 +58,15 @@ class RowConverter:
 
     Attributes:
         dropped: by column, the number of dates so far that became missing values.
+        long_intervals: the columns so far with an interval that may have had months or years.
     """
 
     def __init__(self, dialect: str, description: Sequence[Sequence[Any]]) -> None:
         self.schema = build_schema(dialect, description)
         self.dropped: Counter[str] = Counter()
         self._cleaners = [choose_cleaner(dialect, column) for column in description]
+        self.long_intervals: set[str] = set()
+        self._intervals = {str(column[0]) for column in description if is_calendar_interval(dialect, column)}
 
     def convert(self, rows: Sequence[Sequence[Any]]) -> Any:
         """Return rows of Python values as an Arrow record batch; raises FedbucketError, which names the column."""
@@ -75,7 +79,13 @@ class RowConverter:
                 raise FedbucketError(f"column {field.name!r}: {problem}. Convert or omit it in the query") from None
             if clean:
                 self.dropped[field.name] += arrays[-1].null_count - values.count(None)
+            if field.name in self._intervals and any(map(_may_have_months, values)):
+                self.long_intervals.add(field.name)
         return pa.record_batch(arrays, schema=self.schema)
+
+
+def _may_have_months(value: Any) -> bool:
+    return isinstance(value, timedelta) and abs(value) >= _MONTH
 
 
 def _convert_column(values: Sequence[Any], kind: Any) -> Any:

@@ -32,7 +32,7 @@ class Database:
         """Return the database of a SQLAlchemy URL; raises FedbucketError, which never quotes the URL.
 
         Args:
-            password: replaces the URL's own, and needs no escaping.
+            password: replaces the URL's own, and needs no escaping. A plain database file ignores it.
         """
         try:
             url = make_url(text.strip())
@@ -43,7 +43,8 @@ class Database:
             raise FedbucketError("the database URL has an @ after its password: write it as %40")
         if url.drivername == "postgres":  # libpq accepts this spelling, and hosted databases hand it out
             url = url.set(drivername="postgresql+psycopg")
-        return cls(url.set(password=password) if password else url)
+        is_plain_file = url.drivername in ("sqlite", "sqlite+pysqlite", "duckdb")
+        return cls(url.set(password=password) if password and not is_plain_file else url)
 
     @property
     def lacks_password(self) -> bool:

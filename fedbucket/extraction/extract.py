@@ -73,6 +73,11 @@ def extract_table(
         for name, count in converter.dropped.items()
         if count
     ]
+    warnings += [
+        f"column {name!r}: intervals were written as days. If they have months or years, as from age(), a year may "
+        "have counted as 360 days: subtract the dates instead"
+        for name in sorted(converter.long_intervals)
+    ]
     return Extract(rows, tuple(schema.names), tuple(warnings))
 
 

@@ -12,6 +12,7 @@ _COMMENT_OR_QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|"[^"]*"|`[^`]*`""
 _SQLITE_QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|`[^`]*`|\[[^\]]*\]|"(?P<name>(?:[^"]|"")*)\"""", re.DOTALL)
 _PARENTHESES = re.compile(r"\([^()]*\)")
 _ROW_LIMIT = re.compile(r"\b(limit|offset|top|fetch\s+(?:first|next))\b\s*(?:\d|#|rows?\b)", re.IGNORECASE)
+_SAMPLE = re.compile(r"\b(tablesample|using\s+sample)\b(?![\s\d.%(]*(?:percent[\s(]*)?bernoulli)", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -26,11 +27,15 @@ class Query:
         return sha256(self.text.encode())
 
     def find_row_limit(self) -> str | None:
-        """Return the keyword by which the outermost query limits its rows; None if it has none."""
+        """Return the keyword by which the outermost query limits its rows, or any part samples them; None if none does.
+
+        A Bernoulli sample does not count, because it draws each row independently.
+        """
         outer, replaced = _COMMENT_OR_QUOTED.sub(" ", self.text), 1
+        sample = _SAMPLE.search(outer)
         while replaced:
             outer, replaced = _PARENTHESES.subn(" # ", outer)
-        match = _ROW_LIMIT.search(outer)
+        match = _ROW_LIMIT.search(outer) or sample
         return match[1].upper() if match else None
 
     def quote_with_backticks(self) -> str:

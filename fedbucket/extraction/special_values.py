@@ -33,6 +33,11 @@ def choose_cleaner(dialect: str, column: Sequence[Any]) -> Callable[[Any], Any] 
     return None
 
 
+def is_calendar_interval(dialect: str, column: Sequence[Any]) -> bool:
+    """Return whether a column's intervals can have months and years, which its driver converts to days."""
+    return (dialect, str(column[1])) in (("postgresql", "1186"), ("duckdb", "INTERVAL"))
+
+
 def _shorten_float32(value: float | None) -> float | None:
     """Return 0.1 for 0.10000000149, as the database shows it."""
     return None if value is None else float(str(np.float32(value)))
@@ -55,7 +60,9 @@ def _read_bits(width: int, value: Any) -> Any:
     if not value.isdigit():
         return stored
     if stored < 2**width and len(value) == (width + 7) // 8:
-        raise ValueError(f"a BIT({width}) value can be read in two ways, unlike CAST(… AS UNSIGNED)")
+        raise ValueError(
+            f"the driver cannot tell a stored BIT({width}) from a computed one, which needs CAST(… AS UNSIGNED)"
+        )
     return int(value)
 
 

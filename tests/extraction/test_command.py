@@ -149,6 +149,10 @@ def test_only_a_changed_query_gets_a_warning(extract, sqlite):
         ("SELECT * FROM t LIMIT 100", "LIMIT"),
         ("select top (10) * from t", "TOP"),
         ("SELECT * FROM t FETCH FIRST ROW ONLY", "FETCH FIRST"),
+        ("SELECT * FROM (SELECT * FROM t USING SAMPLE 10)", "USING SAMPLE"),
+        ("SELECT * FROM t TABLESAMPLE SYSTEM_ROWS(100)", "TABLESAMPLE"),
+        ("SELECT * FROM t TABLESAMPLE BERNOULLI (10)", None),
+        ("SELECT sample FROM t USING SAMPLE 10 PERCENT (bernoulli)", None),
         ("SELECT (SELECT x FROM m WHERE m.id = t.id ORDER BY abs(day) LIMIT 1), 'limit 5' FROM t -- limit 3", None),
     ],
 )
@@ -235,3 +239,8 @@ def test_a_password_inside_an_odbc_string_is_hidden_too(sqlite):
         raise ValueError("bad option Hunter;2x")
     assert str(raised.value).endswith("bad option ***")
     assert "Hunter" not in repr(database)
+
+
+@pytest.mark.parametrize("any_database", ["sqlite", "duckdb"], indirect=True)
+def test_a_database_file_ignores_the_password_of_another_database(extract, any_database):
+    assert "Wrote" in extract(any_database.url, ONE, env={"FEDBUCKET_DATABASE_PASSWORD": "left over"}).output

@@ -28,6 +28,16 @@ def test_infinite_dates_become_missing_with_a_warning(extract, any_database):
         assert "column 'ended': 2 of 4" in done.stderr
 
 
+@pytest.mark.parametrize("any_database", ["postgresql", "psycopg2", "duckdb"], indirect=True)
+def test_an_interval_that_may_have_years_gets_a_warning(extract, any_database):
+    now, born = "TIMESTAMP '2024-03-04'", "TIMESTAMP '1959-03-04'"
+    columns = f"age({now}, {born}) AS lived, INTERVAL '29 days' AS stay, {now}::date - {born}::date AS days"
+    done = extract(any_database.url, f"SELECT {columns}")
+    assert [line.split(":")[1] for line in done.stderr.splitlines()] == [" column 'lived'"]
+    assert int(cells("lived")[0]) == (23400 if "duckdb" in any_database.url else 23725)
+    assert int(cells("days")[0]) == 23742
+
+
 @both_drivers
 def test_a_date_beyond_the_calendar_is_refused_by_its_column(extract, any_database):
     for value in ("DATE '20240-03-04'", "TIMESTAMP '0044-03-15 BC'", "TIMESTAMPTZ '20240-03-04'"):
