@@ -12,7 +12,7 @@ from typing import Any
 
 _PERIMETER_ID = re.compile(r"vpcServiceControlsUniqueIdentifier: ?([\w-]{1,200})", re.ASCII)
 _TUNNEL_STATUS = re.compile(r"Tunnel connection failed: (\d{3})")
-_STORE_HEADERS = {"x-guploader-uploadid", "x-ms-request-id", "x-ms-error-code", "x-amz-request-id"}
+_STORE_HEADERS = {"x-guploader-uploadid", "x-ms-request-id", "x-ms-error-code", "x-amz-request-id", "x-amzn-requestid"}
 _PROXY_ERRORS = {"ProxyError", "ProxyConnectionError"}  # of urllib3 and requests, and of botocore
 _CONNECT_TIMEOUTS = {"ConnectTimeout", "ConnectTimeoutError"}
 
@@ -38,6 +38,16 @@ _NO_ROUTE = (
 )
 
 
+class ForeignPage(OSError):
+    """A web page that answered in place of the store, with a status of success."""
+
+
+def refuse_foreign_page(status: int, headers: Mapping[str, str]) -> None:
+    """Raise ForeignPage for a filter's page or redirection, which an SDK would take for an empty listing or a write."""
+    if status < 400 and _is_foreign_page(headers) and headers.get("content-length") != "0":
+        raise ForeignPage
+
+
 def explain_network_fault(error: BaseException, status: int, code: str) -> str | None:
     """Return the cause and the remedy if the network stopped a request; None for any other error.
 
@@ -57,9 +67,12 @@ def _explain_denial(error: BaseException, code: str) -> str | None:
         return _PERIMETER.format(identifier=f" (unique identifier {identifier[1]})" if identifier else "")
     if code == "AuthorizationFailure":  # a missing role is AuthorizationPermissionMismatch
         return _FIREWALL
-    headers = {name.lower(): value for name, value in _read_headers(error).items()}
-    is_foreign_page = headers.get("content-type", "").startswith("text/html") and _STORE_HEADERS.isdisjoint(headers)
-    return _PROXY_BLOCK if is_foreign_page else None
+    return _PROXY_BLOCK if _is_foreign_page(_read_headers(error)) else None
+
+
+def _is_foreign_page(headers: Mapping[str, str]) -> bool:
+    lowered = {name.lower(): value for name, value in headers.items()}
+    return lowered.get("content-type", "").startswith("text/html") and _STORE_HEADERS.isdisjoint(lowered)
 
 
 def _read_headers(error: BaseException) -> Mapping[str, str]:
@@ -71,6 +84,8 @@ def _read_headers(error: BaseException) -> Mapping[str, str]:
 
 def _explain_connection(causes: list[BaseException]) -> str | None:
     for cause in causes:
+        if isinstance(cause, ForeignPage):
+            return _PROXY_BLOCK
         if isinstance(cause, ssl.SSLCertVerificationError):
             return _CERTIFICATE.format(reason=getattr(cause, "verify_message", "verification failed"))
         tunnel = _TUNNEL_STATUS.search(str(cause))

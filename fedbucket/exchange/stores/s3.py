@@ -31,6 +31,7 @@ from urllib3.exceptions import HTTPError
 
 from fedbucket.exchange.errors import AccessDenied, AlreadyExists, StoreError, VersionMismatch
 from fedbucket.exchange.stores.cloud import CloudStore, Entry, Page, Protection
+from fedbucket.exchange.stores.network_faults import refuse_foreign_page
 from fedbucket.exchange.stores.parts import Ranged, Upload
 from fedbucket.exchange.stores.retries import CONNECT, READ, SMALL_BODY, Fault, date_of
 from fedbucket.exchange.stores.spool import Spool
@@ -204,7 +205,13 @@ class _Multipart:
 
 def _connect(settings: Config | None = None) -> Any:
     with _session_lock:
-        return _session.client("s3", config=settings or _SETTINGS)
+        client = _session.client("s3", config=settings or _SETTINGS)
+    client.meta.events.register_first("before-parse.s3", _check_response)
+    return client
+
+
+def _check_response(response_dict: dict[str, Any], **_: object) -> None:
+    refuse_foreign_page(response_dict["status_code"], response_dict["headers"])
 
 
 def _status(error: ClientError) -> int:

@@ -6,6 +6,7 @@ from typing import Any
 from requests import PreparedRequest, Response, Session
 from requests.adapters import HTTPAdapter
 
+from fedbucket.exchange.stores.network_faults import ForeignPage, refuse_foreign_page
 from fedbucket.exchange.stores.retries import SMALL_BODY
 
 
@@ -17,7 +18,7 @@ class StreamingAdapter(HTTPAdapter):
     """
 
     def send(self, request: PreparedRequest, *arguments: Any, **options: Any) -> Response:
-        """Send the request as `HTTPAdapter` does."""
+        """Send the request as `HTTPAdapter` does; raises ForeignPage if a web filter answers it."""
         if int(request.headers.get("Content-Length") or 0) > SMALL_BODY:
             if isinstance(request.body, bytes):
                 body: Any = BytesIO(request.body)  # shares the bytes: no copy
@@ -25,7 +26,13 @@ class StreamingAdapter(HTTPAdapter):
                 request.body = body
             if isinstance(timeouts := options.get("timeout"), tuple):
                 options["timeout"] = timeouts[1]
-        return super().send(request, *arguments, **options)
+        response = super().send(request, *arguments, **options)
+        try:
+            refuse_foreign_page(response.status_code, response.headers)
+        except ForeignPage:
+            response.close()
+            raise
+        return response
 
 
 def stream_uploads(session: Session) -> Session:

@@ -27,10 +27,14 @@ def answering(status, headers=HTML, body=b"<html>Blocked</html>"):
             for name, value in (headers | {"Content-Length": len(body)}).items():
                 self.send_header(name, value)
             self.end_headers()
-            self.wfile.write(body)
+            if self.command != "HEAD":
+                self.wfile.write(body)
 
-        def do_CONNECT(self):
+        def do_PUT(self):
+            self.rfile.read(int(self.headers.get("Content-Length") or 0))
             self.do_GET()
+
+        do_CONNECT = do_HEAD = do_POST = do_DELETE = do_PUT  # noqa: N815
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         Thread(target=server.serve_forever, args=[0.01]).start()
@@ -106,6 +110,23 @@ def test_a_filters_page_is_not_taken_for_the_stores_own_denial(connect, url):
         assert "web filter" in read_error(connect(url, endpoint))
     with answering(403, HTML | {"X-GUploader-UploadID": "1"}) as endpoint, pytest.raises(AccessDenied):
         list(connect(url, endpoint).list(""))
+
+
+@pytest.mark.parametrize("url", URLS)
+@pytest.mark.parametrize(("status", "headers"), [(200, HTML), (302, HTML | {"Location": "/blocked"})])
+def test_a_filters_page_with_a_status_of_success_completes_no_request(connect, url, status, headers):
+    with answering(status, headers) as endpoint:
+        store = connect(url, endpoint)
+        assert "web filter" in read_error(store)
+        requests = (
+            lambda: store.create("key", b"x"),
+            lambda: store.stat("key"),
+            lambda: store.read_into("key", 0, memoryview(bytearray(4))),
+            lambda: store.remove("key"),
+        )
+        for request in requests:
+            with pytest.raises(StoreUnavailable, match="web filter"):
+                request()
 
 
 def test_a_service_perimeter_is_named_with_the_identifier_for_its_administrator(connect):
