@@ -14,7 +14,7 @@ from fedbucket.client.studies.uncharged import compare_ledger, describe_uncharge
 from fedbucket.exchange import keys
 from fedbucket.exchange.consortium import list_studies, read_members
 from fedbucket.exchange.errors import AlreadyExists, FedbucketError, SettingsError, StoreError
-from fedbucket.exchange.probing import Finding, Permission, ProbeResponder, read_alerts_flag
+from fedbucket.exchange.probing import Finding, Permission, ProbeResponder, describe_failure, read_alerts_flag
 from fedbucket.exchange.settings import Agreement, Membership
 from fedbucket.exchange.stores import Store, exists, open_store
 from fedbucket.exchange.stores.cloud import CloudStore
@@ -78,7 +78,7 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
         own = verifying_key(read_signing_key(client.state, name))
         members = read_members(client.open_parent(Agreement(federation=name, task="", parent=membership.parent)), name)
     except FedbucketError as error:
-        return Finding(check=check, sound=False, came=str(error), todo=todo)
+        return describe_failure(check, error, todo)
     if members is None or members.id != membership.id or members.signing_keys.get(client.settings.id) != own:
         return Finding(check=check, sound=False, came="the member list lacks this client's signing key", todo=todo)
     return Finding(check=check, sound=True, came=f"admitted; fingerprint {members.fingerprint}")
@@ -98,7 +98,7 @@ def _check_discovery(client: Client, membership: Membership) -> Iterator[Finding
         try:
             attempt(client.open_parent(Agreement(federation=name, task="", parent=membership.parent)))
         except FedbucketError as error:
-            yield Finding(check=check, sound=False, came=str(error), todo=todo)
+            yield describe_failure(check, error, todo)
         else:
             yield Finding(check=check, sound=True, came="answered as expected")
 

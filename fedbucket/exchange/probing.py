@@ -222,5 +222,10 @@ def _errors_as_findings(tried: str) -> Iterator[list[Finding]]:
     try:
         yield found
     except FedbucketError as error:
-        todo = _FIX_NETWORK if isinstance(error, StoreUnavailable) else _FIX_BUCKETS
-        found.append(Finding(check=tried, sound=False, came=str(error), todo=todo))
+        found.append(describe_failure(tried, error, _FIX_BUCKETS))
+
+
+def describe_failure(check: str, error: FedbucketError, remedy: str) -> Finding:
+    """Return the finding of a check that raised. `remedy` applies unless the bucket could not be reached at all."""
+    todo = _FIX_NETWORK if isinstance(error, StoreUnavailable) else remedy
+    return Finding(check=check, sound=False, came=str(error), todo=todo)

@@ -6,7 +6,7 @@ import pytest
 
 from fedbucket.client.doctor_probe import make_responder
 from fedbucket.client.studies import relay
-from fedbucket.exchange.errors import AccessDenied
+from fedbucket.exchange.errors import AccessDenied, StoreUnavailable
 from tests.support.consortium import Consortium
 from tests.support.permitted import permitted
 from tests.support.settings import CLIENTS
@@ -42,3 +42,15 @@ def test_the_doctor_finds_a_bucket_that_refuses_a_request_of_discovery(refused, 
     discovery = {check: sound for check, sound in findings.items() if "partial" in check or "missing" in check}
     assert sorted(discovery.values()) == [False, True]
     assert named in next(check for check, sound in discovery.items() if not sound)
+
+
+def test_the_doctor_blames_neither_membership_nor_permissions_for_a_blocked_network():
+    def block(_call):
+        raise StoreUnavailable("a web filter blocked the request")
+
+    grove = Consortium()
+    member = with_parent(grove.member(CLIENTS[0]), WatchedStore(grove.bucket, block, lambda _: None))
+    findings = make_responder(member.client, grove.clock, {}).checks()
+    remedies = [each.todo for each in findings if "web filter" in each.came]
+    assert len(remedies) >= 3
+    assert [remedy for remedy in remedies if "network path" not in remedy] == []
