@@ -125,6 +125,19 @@ class Item:
     dollars: float
 
 
+def is_timed(found: Recorded) -> bool:
+    """Return whether a run has recorded how long its steps took, which a bucket does not."""
+    return found.summary.get("source") != "parent bucket"
+
+
+def list_left_out(found: Recorded, job: Job | None) -> tuple[str, ...]:
+    """Return what the estimate for a run does not count, the largest part first."""
+    if is_timed(found):
+        return LEFT_OUT
+    waiting = " and the jobs' waiting" if job else ""
+    return f"a round's computing time{waiting}, usually most of its cost: estimate that from a local run", *LEFT_OUT
+
+
 def of_a_round(
     found: Recorded, prices: Prices, parent: CloudName, clients: CloudName, run: str, job: Job | None = None
 ) -> Iterator[Item]:
@@ -133,7 +146,7 @@ def of_a_round(
         raise SettingsError(run, ["has no counts of its rounds: `fedbucket cost` needs at least one round that closed"])
     inboxes = {entry["id"]: entry.get("inbox") or "" for entry in found.summary["settings"]["client"]}
     clouds = {client: cloud_of(inbox, clients) for client, inbox in inboxes.items()}
-    total = _Total(prices, parent, clouds, timed=found.summary.get("source") != "parent bucket", job=job)
+    total = _Total(prices, parent, clouds, timed=is_timed(found), job=job)
     for line in found.rounds:
         total.add(line)
     yield from total.items(len(found.rounds))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from fedbucket.cloud.cost import LEFT_OUT, PRICES, CloudName, Item, Job, Prices, cloud_of, of_a_month, of_a_round
+from fedbucket.cloud.cost import PRICES, CloudName, Item, Job, Prices, cloud_of, list_left_out, of_a_month, of_a_round
 from fedbucket.commands.naming import RUN, STUDY, NamingCommand, Renamed
 from fedbucket.commands.terminal import FILE, plain_errors
 from fedbucket.exchange.settings import read_settings_file
@@ -64,15 +64,16 @@ def command(
         found, known = recorded(run, federation), read_settings_file(Prices, prices)
         where = cloud_of(run, parent)
         items = [*of_a_round(found, known, where, clients, run, as_job), *of_a_month(known, where, clients, as_job)]
-        content = {"prices": known.date, "items": [asdict(item) for item in items], "left_out": LEFT_OUT}
-        click.echo(json.dumps(content, indent=2) if as_json else "\n".join(_in_words(items, known.date)))
+        left_out = list_left_out(found, as_job)
+        content = {"prices": known.date, "items": [asdict(item) for item in items], "left_out": left_out}
+        click.echo(json.dumps(content, indent=2) if as_json else "\n".join(_in_words(items, known.date, left_out)))
 
 
-def _in_words(items: Sequence[Item], date: str) -> Iterator[str]:
+def _in_words(items: Sequence[Item], date: str, left_out: Sequence[str]) -> Iterator[str]:
     """Yield the bill, one item a line, with a sum for each payer; at the end what is not in it."""
     yield f"US dollars, by prices of {date}"
     for of, payer in dict.fromkeys((item.of, item.payer) for item in items):
         mine = [item for item in items if (item.of, item.payer) == (of, payer)]
         yield f"{of}, {payer}: {sum(item.dollars for item in mine):.4f}"
         yield from (f"  {item.dollars:>9.4f}  {item.what}: {item.count}" for item in mine)
-    yield f"not counted: {'; '.join(LEFT_OUT)}"
+    yield f"not counted: {'; '.join(left_out)}"

@@ -148,3 +148,11 @@ def test_a_job_pays_while_it_waits_for_the_next_step(run: Path) -> None:
     """The parent aggregates for 100 s, and a poll may come 15 s later."""
     in_gcp, in_azure = 4 * 0.000018 + 16 * 0.000002, 4 * 0.000024 + 8 * 0.000003
     assert dollars(run, "--job", "cpu")["clients", "waiting"] == pytest.approx(115 * (in_gcp + in_azure))
+
+
+def test_the_bill_of_a_bucket_says_that_it_lacks_computing_and_waiting(run):
+    assert "computing time" not in said("cost", run, "--job", "cpu")
+    summary = json.loads((run / "summary.json").read_text())
+    (run / "summary.json").write_text(json.dumps(summary | {"source": "parent bucket"}))
+    assert "not counted: a round's computing time and the jobs' waiting" in said("cost", run, "--job", "cpu")
+    assert "computing time" in json.loads(said("cost", run, "--json"))["left_out"][0]
