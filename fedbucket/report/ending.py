@@ -13,13 +13,18 @@ def ending(run: Run) -> str:
     rounds = f"{done} of {planned} rounds" if planned and planned != done else count(done, "round")
     if run.waiting:
         return "Waiting for approvals"
-    if not done and run.finished in {"declined", "unapproved", "stopped"}:
+    if run.finished is not None and never_started(run):
         return sentence(endings.ending(0, run.finished))
     if run.finished is None:
         return f"Not finished: {rounds} so far" if done else "Not finished: no round has closed yet"
     if run.finished == "rounds":
         return f"Finished: {'its one round is' if done == 1 else f'all {done} rounds are'} done"
     return f"Stopped after {rounds}: {endings.REASONS.get(run.finished, run.finished)}"
+
+
+def never_started(run: Run) -> bool:
+    """Return whether a study ended before its first round."""
+    return not (run.rounds or run.hidden_rounds) and run.finished in {"declined", "unapproved", "stopped"}
 
 
 def has_failed(run: Run) -> bool:

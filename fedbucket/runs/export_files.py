@@ -11,7 +11,7 @@ from fedbucket.exchange.weights import layout
 from fedbucket.files import replacing
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.models.table_model import TableModel
-from fedbucket.report.ending import explain_no_answer
+from fedbucket.report.ending import explain_no_answer, never_started
 from fedbucket.report.recorded import Recorded
 from fedbucket.runs import export
 from fedbucket.runs.lookup import model_file, parent_bucket, recorded, run_path
@@ -103,14 +103,20 @@ def write_model(model: TableModel, content: bytes, out: Path, suffix: str) -> Pa
 
 
 def export_metrics(found: Recorded, model: bytes, form: str, out: str | None) -> str:
-    """Write a run's settings, metrics and model for a tracker, and return where they are."""
+    """Write a run's settings, metrics and model for a tracker, and return where they are.
+
+    A study that ended before its first round has only initial weights, which are left out.
+    """
+    has_model = not never_started(found.run)
     if form == "mlflow":
         with TemporaryDirectory() as files:
-            (Path(files) / "model.safetensors").write_bytes(model)
+            if has_model:
+                (Path(files) / "model.safetensors").write_bytes(model)
             export.write_data(found.result.data, Path(files))
             return export.to_mlflow(found, Path(files), out)
     folder = Path(str(out))
     folder.mkdir(parents=True, exist_ok=True)
     export.FORMATS[form](found, folder)
-    (folder / "model.safetensors").write_bytes(model)
+    if has_model:
+        (folder / "model.safetensors").write_bytes(model)
     return str(folder)

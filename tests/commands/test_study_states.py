@@ -191,3 +191,10 @@ def test_a_relayed_member_uses_a_trained_pytorch_model_and_is_refused_an_untrain
     for study, status in (("trained", 0), ("untrained", 1)):
         for command in (("status", client), ("predict", client, rows), ("client", "evaluate", client)):
             assert (run(*command, "--federation", study).exit_code > 0) == status, (study, command)
+
+
+@pytest.mark.parametrize(("study", "has_model"), [("finished", True), ("declined", False), ("unapproved", False)])
+def test_only_a_study_that_started_exports_a_model(place, tmp_path, study, has_model):
+    done = run("export", place, "--study", study, "--to", "csv", "--out", tmp_path)
+    assert (tmp_path / "parameters.csv").exists(), done.output
+    assert (tmp_path / "model.safetensors").exists() == has_model
