@@ -12,7 +12,7 @@ log = logging.getLogger(__name__)
 AZURE_CLI = (2, 87)
 """Older versions repeat the health check of `config-zip` for ever, because the app denies all requests."""
 
-# Google adds regions: https://cloud.google.com/scheduler/docs/locations. An explicit --timer-region is not looked up.
+# Google adds regions: https://cloud.google.com/scheduler/docs/locations. An explicit --timer-region is never refused.
 _SCHEDULER_REGIONS = {
     "asia": "east1 east2 northeast1 northeast2 northeast3 south1 south2 southeast1 southeast2 southeast3",
     "australia": "southeast1",
@@ -27,10 +27,9 @@ _WITHOUT_SCHEDULER = {"europe-north1"}
 
 def require_scheduler(region: str) -> None:
     """Raise SettingsError for a Google Cloud region without Cloud Scheduler, and warn of one that may lack it."""
-    area, _, place = region.partition("-")
-    places = _SCHEDULER_REGIONS.get(area, "").split()
-    if place not in places:
-        nearby = ", ".join(f"{area}-{each}" for each in places) or "europe-west1"
+    known = _list_scheduler_regions(region)
+    if region not in known:
+        nearby = ", ".join(known) or "europe-west1"
         problem = (
             f"{region} is not known to have Cloud Scheduler, which runs the timer. Add --timer-region with a region "
             f"that `gcloud scheduler locations list` shows, such as {nearby}. Data and functions stay in {region}"
@@ -38,6 +37,18 @@ def require_scheduler(region: str) -> None:
         if region in _WITHOUT_SCHEDULER:
             raise SettingsError("--region", [problem])
         log.warning("warning: %s", problem)
+
+
+def warn_of_timer_region(region: str) -> None:
+    """Warn if the region that the user has chosen for the timer may lack Cloud Scheduler."""
+    if region not in _list_scheduler_regions(region):
+        advice = "check that `gcloud scheduler locations list` shows it before you apply"
+        log.warning("warning: --timer-region %s is not known to have Cloud Scheduler: %s", region, advice)
+
+
+def _list_scheduler_regions(near: str) -> list[str]:
+    area = near.partition("-")[0]
+    return [f"{area}-{place}" for place in _SCHEDULER_REGIONS.get(area, "").split()]
 
 
 def require_azure_cli() -> None:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from fedbucket.cloud.prerequisites import require_scheduler
+from fedbucket.cloud.prerequisites import require_scheduler, warn_of_timer_region
 from fedbucket.cloud.terraform_root import Record
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import ClientSettings
@@ -95,7 +95,9 @@ def _timer_variables(record: Record, existing: Mapping[str, Any], placement: Pla
     if placement.timer_region:
         if record.cloud != "gcp":
             raise SettingsError("--timer-region", ["applies only to Google Cloud: leave it out"])
-        return {"timer_region": _check("--timer-region", placement.timer_region, *_GOOGLE_REGION)}
+        timer_region = _check("--timer-region", placement.timer_region, *_GOOGLE_REGION)
+        warn_of_timer_region(timer_region)
+        return {"timer_region": timer_region}
     is_settled = existing.get("timer_region") or placement.region == existing.get("region")
     if record.cloud == "gcp" and placement.region and not is_settled:
         require_scheduler(placement.region)

@@ -415,3 +415,9 @@ def test_a_job_keeps_its_scratch_disk_until_it_is_removed(parties):
     assert variables(parties, "disk")["job"] == {"image": "registry.example/client:2", "scratch_gib": 20}
     join(parties, "lyon", f"{GCP} --job-scratch 0", folder="disk")
     assert variables(parties, "disk")["job"]["scratch_gib"] is None
+
+
+@pytest.mark.parametrize(("region", "warns"), [("europe-north1", True), ("europe-west3", False)])
+def test_a_timer_region_that_may_lack_cloud_scheduler_gets_a_warning(parties, caplog, region, warns):
+    parties.run(f"timer-{region}", f"invite --name renal {GCP} --region europe-north1 --timer-region {region}")
+    assert ("not known to have Cloud Scheduler" in caplog.text) == warns
