@@ -154,7 +154,9 @@ def _describe_updates(settings: FederationSettings) -> Line:
 def _describe_guarantee(settings: FederationSettings, total: TotalEpsilon | None) -> Line:
     guarantee = settings.guarantee
     if guarantee is None or total is None:
-        return Line("The ledger's guarantee.", " No budget limits this study.", tone="exact")
+        return Line(
+            "Unlimited privacy loss.", " No budget covers this study, so the ledger's ε no longer holds.", tone="exact"
+        )
     return Line(describe_total_epsilon(total, guarantee), ".")
 
 

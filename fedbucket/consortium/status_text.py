@@ -18,9 +18,11 @@ OVERDUE = 120  # seconds: twice the longest pause of `parent run`
 def describe_blockers(found: inspection.Status) -> Iterator[str]:
     """Yield whom the federation waits for, and since when."""
     if (blocking := found.blocking) is not None:
+        lacks_quorum = blocking.awaited == "update" and blocking.limit > found.deadline
+        reason = ", because the deadline applies only once there is a quorum" if lacks_quorum else ""
         yield (
             f"Waiting for the {_AWAITED[blocking.awaited]} of {some(blocking.clients, most=8)}: for "
-            f"{format_wait(blocking.since)} so far, and at most {format_wait(blocking.limit)}."
+            f"{format_wait(blocking.since)} so far, and at most {format_wait(blocking.limit)}{reason}."
         )
     if found.parent_due is None:
         return

@@ -23,6 +23,7 @@ def test_the_silent_member_is_named_with_the_real_wait(step, awaited):
     found = status(consortium, settings)
     assert (found.blocking, found.parent_due) == (Blocking(awaited, ["cedar"], 3 * DAY, 14 * DAY), None)
     assert "of cedar: for 3 days so far, and at most 14 days" in status_table(found)
+    assert ("only once there is a quorum" in status_table(found)) == (awaited == "update")
     consortium.clock.advance(12 * DAY)
     assert status(consortium, settings).parent_due == DAY
 
