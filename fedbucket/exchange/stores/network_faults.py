@@ -44,7 +44,8 @@ class ForeignPage(OSError):
 
 def refuse_foreign_page(status: int, headers: Mapping[str, str]) -> None:
     """Raise ForeignPage for a filter's page or redirection, which an SDK would take for an empty listing or a write."""
-    if status < 400 and _is_foreign_page(headers) and headers.get("content-length") != "0":
+    has_body = status != 204 and headers.get("content-length") != "0"  # some stores label empty answers as HTML
+    if status < 400 and has_body and _is_foreign_page(headers):
         raise ForeignPage
 
 

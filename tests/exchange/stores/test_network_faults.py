@@ -24,7 +24,7 @@ def answering(status, headers=HTML, body=b"<html>Blocked</html>"):
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             self.send_response(status)
-            for name, value in (headers | {"Content-Length": len(body)}).items():
+            for name, value in (headers | ({} if status == 204 else {"Content-Length": len(body)})).items():
                 self.send_header(name, value)
             self.end_headers()
             if self.command != "HEAD":
@@ -127,6 +127,12 @@ def test_a_filters_page_with_a_status_of_success_completes_no_request(connect, u
         for request in requests:
             with pytest.raises(StoreUnavailable, match="web filter"):
                 request()
+
+
+@pytest.mark.parametrize("status", [200, 204])
+def test_an_empty_answer_is_no_filters_page(connect, status):
+    with answering(status, body=b"") as endpoint:
+        assert connect(URLS[2], endpoint).remove("key") is None
 
 
 def test_a_service_perimeter_is_named_with_the_identifier_for_its_administrator(connect):
