@@ -38,15 +38,11 @@ _NO_ROUTE = (
 )
 
 
-class ForeignPage(OSError):
-    """A web page that answered in place of the store, with a status of success."""
-
-
 def refuse_foreign_page(status: int, headers: Mapping[str, str]) -> None:
-    """Raise ForeignPage for a filter's page or redirection, which an SDK would take for an empty listing or a write."""
+    """Raise ConnectionError for a filter's page or redirection, which an SDK would take for the store's answer."""
     has_body = status != 204 and headers.get("content-length") != "0"  # some stores label empty answers as HTML
     if status < 400 and has_body and _is_foreign_page(headers):
-        raise ForeignPage
+        raise ConnectionError(_PROXY_BLOCK)
 
 
 def explain_network_fault(error: BaseException, status: int, code: str) -> str | None:
@@ -85,7 +81,7 @@ def _read_headers(error: BaseException) -> Mapping[str, str]:
 
 def _explain_connection(causes: list[BaseException]) -> str | None:
     for cause in causes:
-        if isinstance(cause, ForeignPage):
+        if str(cause) == _PROXY_BLOCK:
             return _PROXY_BLOCK
         if isinstance(cause, ssl.SSLCertVerificationError):
             return _CERTIFICATE.format(reason=getattr(cause, "verify_message", "verification failed"))

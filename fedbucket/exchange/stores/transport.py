@@ -6,7 +6,7 @@ from typing import Any
 from requests import PreparedRequest, Response, Session
 from requests.adapters import HTTPAdapter
 
-from fedbucket.exchange.stores.network_faults import ForeignPage, refuse_foreign_page
+from fedbucket.exchange.stores.network_faults import refuse_foreign_page
 from fedbucket.exchange.stores.retries import SMALL_BODY
 
 
@@ -18,7 +18,7 @@ class StreamingAdapter(HTTPAdapter):
     """
 
     def send(self, request: PreparedRequest, *arguments: Any, **options: Any) -> Response:
-        """Send the request as `HTTPAdapter` does; raises ForeignPage if a web filter answers it."""
+        """Send the request as `HTTPAdapter` does; raises ConnectionError if a web filter answers it."""
         if int(request.headers.get("Content-Length") or 0) > SMALL_BODY:
             if isinstance(request.body, bytes):
                 body: Any = BytesIO(request.body)  # shares the bytes: no copy
@@ -29,7 +29,7 @@ class StreamingAdapter(HTTPAdapter):
         response = super().send(request, *arguments, **options)
         try:
             refuse_foreign_page(response.status_code, response.headers)
-        except ForeignPage:
+        except ConnectionError:
             response.close()
             raise
         return response
