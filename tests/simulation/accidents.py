@@ -68,7 +68,10 @@ class Accidents:
         if what == SET_BACK and world.scenario.private and not world.others.lacks_updates(client):
             charge = layout.layout_of(state.read(release)).metadata[ENTRY]
             entries = [key for key in state.first if key.startswith(keys.LEDGERS)]
-            gone |= set(entries[[state.first[key].sha256 for key in entries].index(charge) :])
+            digests = [state.first[key].sha256 for key in entries]
+            if charge not in digests:  # a broken client has rewritten its ledger after an earlier accident
+                return
+            gone |= set(entries[digests.index(charge) :])
             gone |= {key} if state.has(key := str(keys.Unmasked(self._name, round_))) else set()
         self.missing[client] = {key: state.read(key) for key in sorted(gone)}
         for key in gone:
