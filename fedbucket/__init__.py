@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from fedbucket.runs.result import Result
     from fedbucket.runs.run import Run
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 __all__ = [
     "Result",
     "RoundClosed",
