@@ -1,7 +1,7 @@
 """The number of correct answers behind a noised accuracy, which one example moves by at most 1."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -70,12 +70,11 @@ def count_correct(
     if tensors_of_task(task, dataset) is not None:
         inputs, targets = to_device(stacked(task, dataset), device)
         if is_vectorised((inputs[:1], targets[:1])):
-            return _count_in_slots(task, module, inputs, targets, slots)
+            return _count_in_slots(task, general, inputs, targets, slots)
     correct = 0
     for _, passes, singles in lazy_rows(task, dataset, device, None).plan_work(slots, is_vectorised):
         for _, inputs, targets, seats in passes:
-            with general.isolate():
-                correct += _count_in_slots(task, module, inputs, targets, seats)
+            correct += _count_in_slots(task, general, inputs, targets, seats)
         if singles:
             correct += _count_singly(task, general, singles, key)
     return correct
@@ -84,7 +83,7 @@ def count_correct(
 def _try_vectorised(general: GeneralPath, row: Row) -> bool:
     before = describe_numpy_and_python()
     with torch.no_grad():
-        _one_at_a_time(general.model, Taps({}))(seated(row[0], np.array([0, HOLE])))
+        _score_pass(general, Taps({}), seated(row[0], np.array([0, HOLE])))
     return not general.has_own_generators and describe_numpy_and_python() == before
 
 
@@ -105,9 +104,11 @@ def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key
     return answers.count(True)
 
 
-def _count_in_slots(task: Task, module: Module, inputs: Any, targets: Any, slots: Slots) -> int:
+def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any, slots: Slots) -> int:
     taps = Taps({})
-    answer, correct = _one_at_a_time(module, taps), 0
+    module = general.model
+    answer = partial(_score_pass, general, taps)
+    correct = 0
     with torch.no_grad(), task.blamed("evaluation of an empty slot, which holds zeros,"):
         answer(seated(inputs, np.array([HOLE])))  # or it would fail only where a row is missing, and tell of that
     size = 1 if needs_single_rows(module, taps.functions, list_tensors(inputs)[0].device) else DEFAULT_MICRO_BATCH
@@ -133,7 +134,9 @@ def _are_right(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tensor:
     return 2 * right.sum(dim=1) > right.shape[1]
 
 
-def _one_at_a_time(module: Module, taps: Taps) -> Callable[[Any], torch.Tensor]:
+def _score_pass(general: GeneralPath, taps: Taps, inputs: Any) -> torch.Tensor:
+    """Return the outputs of one vectorised pass, which leaves nothing in the model."""
+    module = general.model
     weights = {name: aligned(p.detach()) for name, p in module.named_parameters()}
 
     def answer(row: Any) -> torch.Tensor:
@@ -141,7 +144,9 @@ def _one_at_a_time(module: Module, taps: Taps) -> Callable[[Any], torch.Tensor]:
             output = output_of(module, weights, as_batch(row))
         return _find_scores(output)
 
-    return vmap(answer, randomness="different")
+    with general.isolate():
+        scores: torch.Tensor = vmap(answer, randomness="different")(inputs)
+    return scores
 
 
 def _find_scores(output: Any) -> torch.Tensor:

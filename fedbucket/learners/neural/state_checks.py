@@ -20,7 +20,8 @@ from fedbucket.learners.neural.tensor_digests import checksum_of
 DEPENDS_ON_ORDER = (
     'the gradient of an example depends on the example before it, so unit "example" cannot bound the effect of one. '
     "The model or its loss keeps state or a random number generator where fedbucket cannot reset it: in a global, a "
-    'class attribute, a closure or compiled code. Keep it in an attribute of the model, or use privacy.unit = "client"'
+    "class attribute, a closure or compiled code. Remove it, keep it in an attribute of the model, which is reset for "
+    'every example, or use privacy.unit = "client"'
 )
 
 _KEY = b"preflight"

@@ -14,8 +14,8 @@ summed.
 A model's dropout draws anew for every slot, holes too, so that one example less changes no other draw. The draws must
 be secret (`learners.neural.training.seed_secretly`).
 
-One thing remains. A model that keeps something in plain attributes from one call to the next (a count of its calls,
-say) can tell one micro-batch from another.
+Every pass, and every trial, starts from the same state of the model (`learners.neural.per_example.model_state`).
+Otherwise an attribute could carry an example into later micro-batches.
 """
 
 import logging
@@ -34,6 +34,7 @@ from fedbucket.learners.neural.per_example.gradients import Dense, Gradient, Pro
 from fedbucket.learners.neural.per_example.kernel_probe import needs_single_rows
 from fedbucket.learners.neural.per_example.layer_hooks import Layer, Loss, Taps, find_layers, one_at_a_time, output_of
 from fedbucket.learners.neural.per_example.micro_batch import room_for, usual_micro_batch
+from fedbucket.learners.neural.per_example.model_state import LoadBase, ModelState
 from fedbucket.learners.neural.per_example.slots import (
     HOLE,
     Slots,
@@ -105,6 +106,7 @@ class ClippedGradients:
         micro_batch: how many slots are computed at a time (`slots.micro_batches`): memory grows with it. None takes
             `micro_batch.usual_micro_batch`. It becomes 1 where `kernel_probe.needs_single_rows` requires it.
         in_float64: never use float32 partial sums, whose bound needs every example to stay in its micro-batch.
+        load_base: as for `ModelState`.
 
     Raises:
         UnsupportedModel: a layer keeps statistics of the batch, or has no gradient of single examples.
@@ -112,13 +114,20 @@ class ClippedGradients:
     """
 
     def __init__(
-        self, model: nn.Module, loss: Loss, clip_norm: float, micro_batch: int | None = None, in_float64: bool = False
+        self,
+        model: nn.Module,
+        loss: Loss,
+        clip_norm: float,
+        micro_batch: int | None = None,
+        in_float64: bool = False,
+        load_base: LoadBase | None = None,
     ) -> None:
         refuse_batch_statistics(model)
         refuse_unmapped(model)
         if not any(parameter.requires_grad for parameter in model.parameters()):
             raise UnsupportedModel("model: expected a parameter with requires_grad, got none")
         self._model, self._loss, self._in_float64 = model, loss, in_float64
+        self._load_base = load_base
         self._clip_norm = positive("clip_norm", clip_norm)
         self._micro_batch = None if micro_batch is None else count("micro_batch", micro_batch)
         self._layers: dict[str, Layer] | None = None  # found at the first example
@@ -143,7 +152,7 @@ class ClippedGradients:
         """
         if len(inputs) != len(targets):
             raise ValueError(f"targets: expected {len(inputs)} like the inputs, got {len(targets)}")
-        trained = {name: p for name, p in self._model.named_parameters() if p.requires_grad}
+        trained = self._list_trained()
         sums = {name: torch.zeros(p.shape, dtype=torch.float64, device=p.device) for name, p in trained.items()}
         non_finite = self.add_to(sums, inputs, targets, slots, saves)
         warn_of_zeros(non_finite, len(inputs))
@@ -157,13 +166,16 @@ class ClippedGradients:
         slots: Slots,
         saves: Checkpointer = NO_CHECKPOINTS,
         all_slots: int | None = None,
+        state: ModelState | None = None,
     ) -> int:
         """Add what a call returns to `sums`, and return how many examples count as 0. Examples may be nested.
 
         Args:
             all_slots: if `slots` are a span of a longer sum, the length of that, which sets the margin for rounding.
+            state: the model's present state, if the caller has recorded it already.
         """
-        parameters = {name: _laid_out(p.detach()) for name, p in self._model.named_parameters() if p.requires_grad}
+        state = state or self._record_state()
+        parameters = self._list_trained()
         tensors = list_tensors(inputs)
         device, elements = tensors[0].device, sum(each.shape[1:].numel() for each in tensors)
         dimension = sum(total.numel() for total in sums.values())
@@ -171,7 +183,7 @@ class ClippedGradients:
         hold_threads()
         kept = {**sums, SLOTS: torch.from_numpy(slots.copy())}
         if self._layers is None:
-            self._layers = self._tried(parameters, inputs, targets)
+            self._layers = self._tried(state, inputs, targets)
         begun = resume(saves, kept, None)  # after the trial, which may draw random numbers
         non_finite: int = begun.get("non_finite", 0)
         if begun.get("general"):
@@ -183,7 +195,7 @@ class ClippedGradients:
             rows = kept[SLOTS][batch].numpy()
             present = torch.from_numpy(rows != HOLE)
             with room_for(len(rows), parameters, self._layers):
-                gradients = self._gradients(parameters, seated(inputs, rows), seated(targets, rows))
+                gradients = self._gradients(state, seated(inputs, rows), seated(targets, rows))
                 if len(rows) > 1 and needs_single_rows(self._model, self._functions, device):
                     self._micro_batch = 1
                     continue  # these gradients are discarded
@@ -200,45 +212,58 @@ class ClippedGradients:
     def find_micro_batch(self, inputs: Tensor, targets: Tensor) -> int:
         """Return the size of a micro-batch for examples of these shapes. Their values are not read."""
         if self._layers is None:
-            parameters = {name: _laid_out(p.detach()) for name, p in self._model.named_parameters() if p.requires_grad}
-            self._layers = self._tried(parameters, inputs, targets)
+            self._layers = self._tried(self._record_state(), inputs, targets)
         return self._micro_batch or usual_micro_batch(self._model, self._layers, inputs.shape[1:].numel())
 
     def measure_norms(self, inputs: Any, targets: Any) -> Tensor:
         """Return each example's gradient norm before clipping: shape (n,), float64. It is exact, and not private."""
-        parameters = {name: _laid_out(p.detach()) for name, p in self._model.named_parameters() if p.requires_grad}
+        state = self._record_state()
         if self._layers is None:
-            self._layers = self._tried(parameters, inputs, targets)
+            self._layers = self._tried(state, inputs, targets)
         squares = []
-        with room_for(count_rows(inputs), parameters, self._layers):
-            for gradient in self._gradients(parameters, inputs, targets):
+        with room_for(count_rows(inputs), self._list_trained(), self._layers):
+            for gradient in self._gradients(state, inputs, targets):
                 parts = gradient.formed(slice(None)) if isinstance(gradient, Product) else [gradient]
                 squares += [part.squared_norms().detach() for part in parts]
         return torch.stack(squares).sum(dim=0).sqrt()
 
-    def _tried(self, parameters: dict[str, Tensor], inputs: Any, targets: Any) -> dict[str, Layer]:
-        """Return the layers to tap, by a trial on zeros: a model may keep what it first saw.
+    def _record_state(self) -> ModelState:
+        return ModelState(self._model, self._load_base)
+
+    def _list_trained(self) -> dict[str, Tensor]:
+        return {name: weight for name, weight in self._model.named_parameters() if weight.requires_grad}
+
+    def _lay_out_trained(self) -> dict[str, Tensor]:
+        """Return the trained weights for one pass. Some are copies, which `ModelState` would not restore."""
+        return {name: _laid_out(weight.detach()) for name, weight in self._list_trained().items()}
+
+    def _tried(self, state: ModelState, inputs: Any, targets: Any) -> dict[str, Layer]:
+        """Return the layers to tap, by a trial on zeros, so that no example decides them.
 
         A task that fails on a hole fails here. It would otherwise fail only where a row is missing, and tell of that.
         """
         x, y = map_tensors(lambda examples: examples.new_zeros((1, *examples.shape[1:])), (inputs, targets))
         example = map_tensors(lambda examples: examples[0].clone(), (x, y))
-        if not (layers := find_layers(self._model, self._loss, parameters, *map(as_batch, example))):
-            with room_for(1, parameters, layers):
-                self._gradients(parameters, x, y)
+        with state.isolate():
+            layers = find_layers(self._model, self._loss, self._lay_out_trained(), *map(as_batch, example))
+        if not layers:
+            with room_for(1, self._list_trained(), layers):
+                self._gradients(state, x, y)
         return layers
 
-    def _gradients(self, parameters: dict[str, Tensor], x: Any, y: Any) -> list[Gradient | Product]:
+    def _gradients(self, state: ModelState, x: Any, y: Any) -> list[Gradient | Product]:
+        parameters = self._lay_out_trained()
         layers = self._layers or {}
         cut = {name: parameters[name] for weight, layer in layers.items() for name in (weight, layer.bias) if name}
         free = {name: parameter for name, parameter in parameters.items() if name not in cut}
         taps = Taps({id(parameter): name for name, parameter in cut.items()})
-        (dense, deltas), seen = self._differentiate(cut, free, taps, x, y)
+        with state.isolate():
+            (dense, deltas), seen = self._differentiate(cut, free, taps, x, y)
         self._functions |= taps.functions
         taps.seen.clear()  # `taps` refers to itself, and would keep all this until the collector comes
         if any(taps.calls[name] != 1 for name in layers):
             self._layers = {}  # the model ran otherwise than on its trial: from now on, every parameter the general way
-            return self._gradients(parameters, x, y)
+            return self._gradients(state, x, y)
         tapped = [layer.gradient(name, layer.bias, seen[name], deltas[name]) for name, layer in layers.items()]
         return [*tapped, *(Dense(name, gradient.reshape(count_rows(x), -1)) for name, gradient in dense.items())]
 

@@ -54,7 +54,8 @@ class GeneralPath:
         self.error: BaseException | None = None
 
     @cached_property
-    def _state(self) -> ModelState:
+    def state(self) -> ModelState:
+        """The state that every pass starts from."""
         hold_threads()
         self.model.zero_grad()
         return ModelState(self.model, self._load_base)
@@ -66,22 +67,20 @@ class GeneralPath:
     @property
     def has_own_generators(self) -> bool:
         """Whether the model holds a random number generator."""
-        return bool(self._state.generators)
+        return bool(self.state.generators)
 
     @contextmanager
     def isolate(self, key: bytes | None = None) -> Iterator[None]:
         """Undo afterwards whatever happens to the model. With a key, all generators are first seeded from it."""
-        state = self._state
+        state = self.state
         if key is not None:
             seed_generators(key, state.generators)
-        try:
+        with state.isolate():
             yield
-        finally:
-            state.restore()
 
     def restore(self) -> None:
         """Undo what has happened to the model, before `isolate` ends."""
-        self._state.restore()
+        self.state.restore()
 
     def run(self, function: Callable[[Any, Any], Result], row: Row, key: bytes) -> Result | None:
         """Return function(inputs, targets) of one example; None if it raises. Call it within `keep_generators`."""

@@ -189,8 +189,7 @@ class LazyClippedGradients:
                     self._by_shape[key] = ClippedGradients(
                         self._model, self._loss, clip_norm, rows.block, in_float64=rows.shares_passes
                     )
-                with general.isolate():
-                    place["non_finite"] += self._by_shape[key].add_to(sums, inputs, targets, seats)
+                place["non_finite"] += self._by_shape[key].add_to(sums, inputs, targets, seats, state=general.state)
             if singles:
                 general.error = self.error  # and not that of a trial
                 place["non_finite"] += general.add_clipped(total, singles, clip_norm, bytes.fromhex(place["key"]))
@@ -268,7 +267,8 @@ def bind_rows(
     chooser = PathChooser(GeneralPath(model, loss, own.load_base), own)
     rows, like = split_stacked(inputs, targets), seated((inputs, targets), np.array([HOLE]))
     if chooser.is_vectorised(like):
-        return RowSums(model, rows, lazy, (ClippedGradients(model, loss, clip_norm, micro_batch), inputs, targets))
+        gradients = ClippedGradients(model, loss, clip_norm, micro_batch, load_base=own.load_base)
+        return RowSums(model, rows, lazy, (gradients, inputs, targets))
     error = chooser.find_constant_error(like)
     if error is not None:
         raise error

@@ -4,7 +4,8 @@ Globals, class attributes, closures and the state of compiled code are out of re
 """
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from itertools import chain
 from operator import is_
 from typing import Any
@@ -49,6 +50,14 @@ class ModelState:
         slots = [(each, name) for each in objects for name in list_slots(each.__class__)]
         slots += [(layer, "__class__") for layer in model.modules()]  # a parametrisation replaces it
         self._slots = [(owner, name, getattr(owner, name, MISSING)) for owner, name in slots]
+
+    @contextmanager
+    def isolate(self) -> Iterator[None]:
+        """Undo afterwards whatever the block does to the model. Every private pass runs in such a block."""
+        try:
+            yield
+        finally:
+            self.restore()
 
     def restore(self) -> None:
         """Put the model back into this state, without gradients."""

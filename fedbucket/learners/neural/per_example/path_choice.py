@@ -146,7 +146,7 @@ class PathChooser:
         general = self._general
         if general.has_own_generators or has_keras_layers(general.model):
             return False
-        vectorised = ClippedGradients(general.model, general.loss, 1.0, in_float64=True)
+        vectorised = ClippedGradients(general.model, general.loss, 1.0, in_float64=True, load_base=self._own.load_base)
         others_before, torch_before = describe_numpy_and_python(), torch.get_rng_state()
         vectorised.measure_norms(*seated(row, np.array([0, HOLE])))
         if describe_numpy_and_python() != others_before:  # the examples of a pass would share these draws

@@ -355,14 +355,16 @@ def test_layers_that_are_called_once_and_share_nothing_are_tapped(generator, nam
     "later", [lambda layer, x: layer(layer(x).tanh()), lambda layer, x: x @ layer.weight + layer.bias]
 )
 def test_a_model_that_runs_otherwise_after_its_trial_is_still_right(generator, later):
+    calls = []  # outside the model, whose own state is restored
+
     class Moody(nn.Module):
         def __init__(self):
             super().__init__()
-            self.linear, self.times = nn.Linear(6, 6), 0
+            self.linear = nn.Linear(6, 6)
 
         def forward(self, x):
-            self.times += 1
-            return self.linear(x) if self.times == 1 else later(self.linear, x)
+            calls.append(1)
+            return self.linear(x) if len(calls) == 1 else later(self.linear, x)
 
     model = Moody()
     x, y = batch(generator)
