@@ -26,6 +26,7 @@ ASKED, TABLE, LEAVES, COSTS, FIT = "Asked", "Table", "Leaves us", "Costs", "Data
 _PURPOSE_WORDS, _NAME_WORDS = 16, 6
 _NAMED_COLUMNS = 30
 _WITHOUT_DP = ("no-privacy", "reconstruction")
+_SITE_EFFECTS = ("site-effects", "noised-site-effects")
 _LETTERS_PER_WORD = 12  # bounds a text that has no spaces
 
 
@@ -142,13 +143,20 @@ def _count_columns(settings: FederationSettings) -> str:
 def _describe_updates(settings: FederationSettings) -> Line:
     rounds = settings.total_rounds
     times = {1: "once", 2: "twice"}.get(rounds, f"{rounds} times")
-    seen = "only their total over members" if settings.secure_aggregation else "ours separately"
-    notes = (f"The coordinator sees {seen}.",)
+    notes = (f"The coordinator sees {_describe_visible_updates(settings)}.",)
     if settings.guarantee is None:
         key = "Exact sums" if settings.uses_sums else "Model updates without noise"
         return Line(key, f", {times}.", notes, "exact")
     key = "Sums with noise" if settings.uses_sums else "Model updates with noise"
     return Line(key, f", {times}. No rows.", notes)
+
+
+def _describe_visible_updates(settings: FederationSettings) -> str:
+    if settings.secure_aggregation is None:
+        return "ours separately"
+    if any(notice.code in _SITE_EFFECTS for notice in kind_of(settings).describe().notices):
+        return "their total over members, which shows our own outcome rate"
+    return "only their total over members"
 
 
 def _describe_guarantee(settings: FederationSettings, total: TotalEpsilon | None) -> Line:

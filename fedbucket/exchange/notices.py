@@ -130,6 +130,7 @@ FOLDED_ON_SHEET: Mapping[str, str] = dict.fromkeys(
 FOLDED_IN_RESULTS: Mapping[str, str] = {
     "no-privacy": "every result states that as its privacy, and an output states privacy once",
     "custom-code": "it asks a member to review code before approving, and says nothing about the result",
+    "weak-fallback": "it asks for a decision before the study, and the privacy line of every result has that ε",
     "noised-site-effects": "ε covers that disclosure of every default model, and the methods name the intercepts",
 }
 """Why results leave out a notice that every member's review has, by its code."""

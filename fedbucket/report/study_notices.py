@@ -10,7 +10,7 @@ from fedbucket.exchange.statement import EXACT_SUMS
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.plans import forecast_study, unused_settings, warn_of_superseded
 from fedbucket.results.privacy import NO_COLLUSION, WEAK_EPSILON
-from fedbucket.results.rounding import round_epsilon
+from fedbucket.results.rounding import format_spent, round_epsilon
 
 _NO_DP = "This study has no differential privacy."
 
@@ -74,7 +74,7 @@ def _list_weaknesses(settings: FederationSettings, total: TotalEpsilon) -> Itera
     if epsilon > WEAK_EPSILON:
         yield Notice("weak-epsilon", f"ε = {epsilon:g} is a weak guarantee.")
     elif total.if_masks_fail is not None and round_epsilon(total.if_masks_fail) > WEAK_EPSILON:
-        yield Notice("weak-fallback", "If secure aggregation fails, the guarantee is weak.")
+        yield _warn_of_fallback(settings, total.if_masks_fail)
     if can_cost_both_totals(settings):
         yield Notice(
             "outdated-holdout",
@@ -82,3 +82,23 @@ def _list_weaknesses(settings: FederationSettings, total: TotalEpsilon) -> Itera
             "The evaluation is charged on top of the training.",
             'With table.holdout = "secret" the coordinator gets the same for less.',
         )
+
+
+def _warn_of_fallback(settings: FederationSettings, unmasked: float) -> Notice:
+    """Return the warning of a large ε if secure aggregation fails. The privacy line beside it has the unit and δ."""
+    remedy = "A smaller privacy.epsilon lowers it"
+    if _can_tolerate_more_collusion(settings):
+        remedy = "A smaller privacy.epsilon or a larger secure_aggregation.colluding lowers it"
+    return Notice(
+        "weak-fallback",
+        f"If secure aggregation fails, ε rises to {format_spent(unmasked)} for the same unit and δ, which is weak.",
+        remedy=f"{remedy}, with more noise.",
+    )
+
+
+def _can_tolerate_more_collusion(settings: FederationSettings) -> bool:
+    secure = settings.secure_aggregation
+    if secure is None:
+        return False
+    stricter = secure.model_copy(update={"colluding": secure.colluding + 1})
+    return not any(stricter.contradictions(len(settings.client), settings.round.quorum))

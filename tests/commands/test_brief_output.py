@@ -1,5 +1,6 @@
 """`new` and `start` end briefly, but always print warnings and what a person must confirm."""
 
+import re
 import shlex
 from pathlib import Path
 
@@ -45,7 +46,8 @@ def next_command(output):
 @pytest.mark.lengthy
 def test_many_sites_and_columns_lengthen_neither_output():
     created = run("new", "study", "--from", *write_sites(SITES, columns=40)).stdout
-    assert len(created.splitlines()) - created.count("\nnote: ") <= 15
+    without_notices = re.sub(r"(?m)^(note|warning): .*\n(  .*\n)*", "", created)  # which are always whole
+    assert len(without_notices.splitlines()) <= 14
     assert max(map(len, created.splitlines())) <= 100
     for key in Path("study/clients").glob("*.key"):  # only the sites keep them, or `start` warns
         key.unlink()

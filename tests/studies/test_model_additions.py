@@ -25,6 +25,9 @@ def test_the_review_says_what_site_effects_show(privacy, words):
     (notice,) = set(list_study_notices(study(privacy, site_effects=True))) - set(list_study_notices(study(privacy)))
     assert "size, outcome rate" in notice.sentence
     assert words in notice.sentence
+    assert "Every holder of the model" in notice.detail
+    assert "also under secure aggregation" in notice.detail
+    assert "--no-site-effects" in notice.remedy
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ def print_summary(grove, study):
         (
             "masks",
             {"privacy": PRIVACY | {"epsilon": 8.0}, "secure_aggregation": {}},
-            "aggregation fails, the guarantee",
+            "aggregation fails, ε rises to",
         ),
         ("code", {"terms": {"task_sha256": sha256(b"")}, "table": None, "model": b"weights"}, "warning: Custom code"),
         ("long", {"terms": {"purpose": "Why? " * 400, "coordinator": "We " * 60}}, "warning: The member list is new"),

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, ClassVar
 import numpy as np
 
 from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.sums import State
 from fedbucket.learners.additive.baseline import fit_without_noise
@@ -22,7 +21,7 @@ from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import Study, study_of
 from fedbucket.models.table_model import Predictor, TableModel
 from fedbucket.results.names import Names
-from fedbucket.results.privacy import NOISED_SITE_DISCLOSURE
+from fedbucket.results.privacy import EXACT_SITE_DISCLOSURE, NOISED_SITE_DISCLOSURE
 from fedbucket.tables.columns import Columns
 
 if TYPE_CHECKING:
@@ -79,8 +78,7 @@ class AdditiveKind(SumKind):
             return description
         notice = NOISED_SITE_DISCLOSURE
         if self.settings.guarantee is None:
-            visible = "Site effects make each site's size, outcome rate and input means visible, without noise."
-            notice = Notice("site-effects", visible, "Secure aggregation cannot hide them.")
+            notice = EXACT_SITE_DISCLOSURE
         return description._replace(notices=(*description.notices, notice))
 
     def describe_fit(self, names: Names) -> str:

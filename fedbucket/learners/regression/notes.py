@@ -23,7 +23,9 @@ METHOD_NAMES = {  # by family: the usual name, and what is estimated
 SITE_DISCLOSURE = Notice(
     "site-effects",
     "Each site gets its own intercept.",
-    "This reveals each site's size, outcome rate and input means, even under secure aggregation.",
+    "This reveals each site's size, outcome rate and input means, even under secure aggregation. Every holder of the "
+    "model learns each site's rate.",
+    "To decline, use --no-site-effects.",
 )
 _OVERDISPERSED = 1.2  # dispersion from which standard errors are a tenth too small
 
