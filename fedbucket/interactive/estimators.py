@@ -20,7 +20,7 @@ from fedbucket.interactive.study import warn_caller, warn_of
 from fedbucket.models.frames import frame_blocks
 from fedbucket.models.input_check import InputCheck
 from fedbucket.models.table_model import TableModel, list_site_warnings
-from fedbucket.runs.result import Result
+from fedbucket.runs.result import Result, remove_exact_figures
 from fedbucket.tables.normalising import level_key
 from fedbucket.wording import count, make_id, some
 
@@ -55,6 +55,13 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         tags.input_tags.allow_nan = tags.input_tags.string = True
         tags.non_deterministic = self.privacy
         return tags
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave a private fit's exact figures out of pickles and copies, which people pass on as the model."""
+        state = dict(super().__getstate__())
+        if state.get("result_") is not None:
+            state["result_"] = remove_exact_figures(state["result_"], self.model_.results.keys())
+        return state
 
     def _fit(self, X: Any, y: Any, sites: Any, persons: Any, task: Literal["classification", "regression"]) -> None:
         if (sites is None) == (self.n_sites is None):

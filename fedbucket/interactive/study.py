@@ -138,14 +138,15 @@ class Study:
         """Write a draft for `fedbucket start` into a new folder, and return its federation.toml.
 
         Args:
-            rows: also write each site's rows and settings, so that `fedbucket run` can run the folder.
+            rows: also write each site's settings, private key and rows, so that `fedbucket run` can run the folder.
+                A table that was given as a path is not copied.
 
         Example:
             study.save("draft")
         """
         trial = replace(self._trial, folder=Path(folder))
         with own_errors():
-            if rows or not trial.sites.held_rows:
+            if rows:
                 trial.write()
             else:
                 trial.write_draft()

@@ -1,6 +1,6 @@
 """`Result`, the public form of what a run found: its answer in words, and its tables as numbers."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from functools import cached_property
 
@@ -11,6 +11,8 @@ from fedbucket.report.recorded import Recorded
 from fedbucket.report.text import describe_answer, describe_table, one_line
 from fedbucket.results.exhibits import Table
 from fedbucket.results.stored_tables import ESTIMATE_COLUMNS, DataTable, tabulate_estimates
+from fedbucket.runs.released import select_released
+from fedbucket.runs.site_notices import remove_exact_count
 
 _REHEARSAL = "This local run only rehearses privacy: all rows are on this machine"
 
@@ -73,6 +75,21 @@ class Result:
             from fedbucket.report.notebook import render_cell
 
         return render_cell(self._found, self.answer or explain_no_answer(self._recorded.run), self.privacy)
+
+
+def remove_exact_figures(result: Result, model_fields: Collection[str]) -> Result:
+    """Return a private result with only its notices and released figures, and any other as it is.
+
+    Args:
+        model_fields: as for `select_released`.
+    """
+    if not result._recorded.run.private:
+        return result
+    notices = tuple(remove_exact_count(notice) for notice in result.notices)
+    released = Result(select_released(result._recorded, model_fields, notices))
+    released.notices = notices  # in their first order and wording
+    released._found = replace(released._found, notices=notices)
+    return released
 
 
 def _describe_privacy(recorded: Recorded) -> str:

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu
 from fedbucket.exchange.notices import Notice
@@ -9,6 +10,8 @@ from fedbucket.exchange.promise import state_total_epsilon
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.results.rounding import format_spent
 from fedbucket.wording import count, make_id, short, some
+
+_WITHOUT_SITE = "Left out for lack of a site"
 
 
 def list_site_notices(
@@ -18,7 +21,7 @@ def list_site_notices(
     if rows_without_site:
         yield Notice(
             "rows-left-out",
-            f"Left out for lack of a site: {count(rows_without_site, 'row')}.",
+            f"{_WITHOUT_SITE}: {count(rows_without_site, 'row')}.",
             "An empty cell, NA and the like name no site. No count of the study includes these rows.",
         )
     if sites_per_person > 1:
@@ -28,6 +31,13 @@ def list_site_notices(
             _describe_combined_cost(settings, sites_per_person),
             "Keep each person at one site. If the sites only reuse identifiers, make these distinct.",
         )
+
+
+def remove_exact_count(notice: Notice) -> Notice:
+    """Return a notice without the number of rows that lack a site, which no study has released."""
+    if notice.sentence.startswith(_WITHOUT_SITE):
+        return replace(notice, sentence=f"{_WITHOUT_SITE}: some rows.")
+    return notice
 
 
 def warn_of_similar_names(names: Iterable[str]) -> Iterator[Notice]:

@@ -1,0 +1,66 @@
+"""What people pass on, a pickled estimator or a draft, holds no exact figure and no key."""
+
+import pickle
+import pickletools
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedbucket
+
+pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")]
+
+ROWS = 1237
+WITHOUT_SITE = 13
+AGE = "age"
+
+
+@pytest.fixture
+def rows():
+    random = np.random.default_rng(0)
+    age = random.normal(60, 12, ROWS).round()
+    sites = [None] * WITHOUT_SITE + random.choice(["north", "south"], ROWS - WITHOUT_SITE).tolist()
+    return pd.DataFrame({AGE: age, "ill": 1 * (random.normal(age, 10) > 65), "site": sites})
+
+
+def reload(value):
+    return pickle.loads(pickle.dumps(value))  # noqa: S301
+
+
+@pytest.mark.parametrize("model", ["additive", "trees"])
+def test_a_private_pickle_keeps_what_was_released_and_nothing_exact(rows, model):
+    fitted = fedbucket.FederatedClassifier(model=model).fit(rows[[AGE]], rows.ill, sites=rows.site)
+    stored = {value for _, value, _ in pickletools.genops(pickle.dumps(fitted)) if isinstance(value, int | float | str)}
+    loaded = reload(reload(fitted))
+
+    exact = {value for value in fitted.result_.tables["comparison"].frame().value if value != round(value, 3)}
+    assert len(exact) > 5
+    assert stored & exact == set()
+    assert stored & {"exact_rows", "exact_curves"} == set()
+    for words in ("exact figures", f"site: {WITHOUT_SITE}"):
+        assert words in repr(fitted.result_)
+        assert words.encode() not in pickle.dumps(fitted)
+    assert [each.code for each in loaded.result_.notices] == [each.code for each in fitted.result_.notices]
+    assert loaded.result_.estimates == fitted.result_.estimates
+    assert loaded.result_.answer == fitted.result_.answer
+    assert loaded.result_.privacy == fitted.result_.privacy
+    assert fitted.result_.tables.keys() - loaded.result_.tables.keys() == {"comparison", "means"}
+    assert "AUC" in loaded.result_._repr_html_()
+    expected = fitted.predict_proba(rows[[AGE]], sites="north")
+    np.testing.assert_array_equal(loaded.predict_proba(rows[[AGE]], sites="north"), expected)
+
+
+def test_a_pickle_without_privacy_keeps_its_whole_result(rows):
+    fitted = fedbucket.FederatedClassifier(privacy=False).fit(rows[[AGE]], rows.ill, sites=rows.site)
+    assert "comparison" in reload(fitted).result_.tables
+
+
+def test_a_draft_from_paths_has_only_the_settings(rows, tmp_path):
+    paths = {name: tmp_path / f"{name}.csv" for name in ("north", "south", "west")}
+    for place, path in enumerate(paths.values()):
+        rows[[AGE, "ill"]][place::3].to_csv(path, index=False)
+    study = fedbucket.new(paths, target="ill")
+    draft = study.save(tmp_path / "draft")
+    assert list(draft.parent.rglob("*")) == [draft]
+    assert len(list(study.save(tmp_path / "whole", rows=True).parent.rglob("*.key"))) == 3
