@@ -5,6 +5,9 @@ from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
+FOREIGN_REQUEST = "Expected the host 127.0.0.1 or localhost, and no other origin"
+_LOOPBACK_NAMES = ("127.0.0.1", "localhost")
+
 
 class LoopbackServer(ThreadingHTTPServer):
     """Serves on the loopback interface, with a thread per connection. Port 0 selects a free port."""
@@ -18,3 +21,14 @@ class LoopbackServer(ThreadingHTTPServer):
         """Print a handler's traceback, unless its client only disconnected, as a script does when it ends."""
         if not isinstance(sys.exception(), ConnectionError):
             super().handle_error(request, client_address)
+
+
+def is_loopback_host(host: str) -> bool:
+    """Return whether a Host header names this machine. After DNS rebinding, a web page sends its own name instead."""
+    name, _, port = host.lower().partition(":")  # a tunnel may have another port
+    return name in _LOOPBACK_NAMES and (port.isdecimal() or not port)
+
+
+def is_local_request(host: str, origin: str | None) -> bool:
+    """Return whether a request's Host and Origin headers show that no page of another web site has sent it."""
+    return is_loopback_host(host) and origin in (None, f"http://{host.lower()}")

@@ -8,9 +8,9 @@ from flask import Flask, abort, g, redirect, request
 from werkzeug.wrappers import Response
 
 from fedbucket.exchange.errors import SettingsError
+from fedbucket.loopback import is_loopback_host
 
 COOKIE = "fedbucket-console"
-_LOOPBACK = ("127.0.0.1", "localhost")
 _POLICY = "default-src 'none'; base-uri 'none'; frame-ancestors 'none'; "
 _PAGE_POLICY = _POLICY + "form-action 'self'; style-src 'self'; script-src 'self'; connect-src 'self'"
 _DOCUMENT_POLICY = _POLICY + "form-action 'none'; style-src 'unsafe-inline'"  # a report has its styles inline
@@ -74,8 +74,7 @@ class Guard:
         host = request.headers.get("Host", "").lower()
         if self.origin and host == urlsplit(self.origin).netloc:
             return [self.origin]
-        name, _, port = host.partition(":")  # a tunnel may have another port
-        return [f"http://{host}"] if name in _LOOPBACK and (port.isdecimal() or not port) else []
+        return [f"http://{host}"] if is_loopback_host(host) else []
 
     def _exchange_secret(self) -> Response:
         given = request.args.get("secret", "")

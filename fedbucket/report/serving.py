@@ -4,12 +4,10 @@ from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from fedbucket.exchange.errors import FedbucketError
-from fedbucket.loopback import LoopbackServer
+from fedbucket.loopback import LoopbackServer, is_loopback_host
 from fedbucket.report.html import fill
 from fedbucket.report.page import render
 from fedbucket.report.recorded import Recorded
-
-_HERE = ("127.0.0.1", "localhost")
 
 
 def render_recorded(found: Recorded) -> str:
@@ -27,7 +25,7 @@ def page_server(look: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            if self.headers.get("Host", "").partition(":")[0] not in _HERE:
+            if not is_loopback_host(self.headers.get("Host", "")):
                 self.send_error(403)  # DNS rebinding would let another site read the run
             elif self.path == "/live.js":
                 self._answer(200, "javascript", fill("live.js"))

@@ -40,6 +40,22 @@ function listed(response) {
   return [...latest, ...uncommitted];
 }
 
+// Refuse another web site's request, by the rule of `is_local_request` in fedbucket/loopback.py.
+const { Server } = require('http');
+const { emit } = Server.prototype;
+Server.prototype.emit = function (event, ...all) {
+  const [request, response] = all;
+  if (event !== 'request' || isLocal(request.headers)) return emit.call(this, event, ...all);
+  response.writeHead(403, { 'Content-Type': 'text/plain', Connection: 'close' });
+  response.end('Expected the host 127.0.0.1 or localhost, and no other origin');
+  return true;
+};
+
+function isLocal({ host = '', origin }) {
+  const isLoopback = /^(127\.0\.0\.1|localhost)(:\d*)?$/i.test(host);
+  return isLoopback && [undefined, `http://${host.toLowerCase()}`].includes(origin);
+}
+
 if (process.argv.includes('--location')) {
   const loki = require(require.resolve('lokijs', { paths: [process.argv[1]] }));
   const { saveDatabase } = loki.prototype;

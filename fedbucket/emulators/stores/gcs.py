@@ -39,7 +39,7 @@ from fedbucket.emulators.stores.gcs_requests import (
     unchunked,
     with_destination,
 )
-from fedbucket.loopback import LoopbackServer
+from fedbucket.loopback import FOREIGN_REQUEST, LoopbackServer, is_local_request
 
 PAGE = 1000  # objects of a listing, as in Cloud Storage
 _LISTING = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o")
@@ -57,6 +57,16 @@ class Guard(RequestHandler):  # type: ignore[misc]
     served: ClassVar = Counter[str]()  # requests, and bytes of bodies in and of answers out: GET /emulator/served
     # A resumable upload is held to the conditions and the length with which it began.
     sessions: ClassVar[dict[str, tuple[Target, str | None]]] = {}
+
+    def parse_request(self) -> bool:
+        """Read the headers, and refuse another web site's request, whatever its method."""
+        if not super().parse_request():
+            return False
+        if is_local_request(self.headers.get("Host", ""), self.headers.get("Origin")):
+            return True
+        self.path = "/"  # or `end_headers` would show whether the object exists
+        self.send_error(HTTPStatus.FORBIDDEN, explain=FOREIGN_REQUEST)
+        return False
 
     def do_GET(self) -> None:
         self._guard(super().do_GET)

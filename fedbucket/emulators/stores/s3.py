@@ -15,6 +15,7 @@ from moto.moto_server.werkzeug_app import DomainDispatcherApplication, create_ba
 from werkzeug.serving import make_server
 
 from fedbucket.emulators.hosts.serving import serve
+from fedbucket.loopback import FOREIGN_REQUEST, is_local_request
 
 _Application = Callable[[dict[str, Any], Any], Iterable[bytes]]
 
@@ -35,10 +36,22 @@ def one_at_a_time(application: _Application) -> _Application:
     return locked
 
 
+def refuse_other_sites(application: _Application) -> _Application:
+    """Return the application behind a check of each request's Host and Origin."""
+
+    def checked(environment: dict[str, Any], start_response: Any) -> Iterable[bytes]:
+        if is_local_request(environment.get("HTTP_HOST", ""), environment.get("HTTP_ORIGIN")):
+            return application(environment, start_response)
+        start_response("403 Forbidden", [("Content-Type", "text/plain")])
+        return [FOREIGN_REQUEST.encode()]
+
+    return checked
+
+
 def main() -> None:
     logging.getLogger("werkzeug").setLevel(logging.CRITICAL)
     application = one_at_a_time(DomainDispatcherApplication(create_backend_app))
-    serve(make_server("127.0.0.1", int(sys.argv[1]), application, threaded=True))
+    serve(make_server("127.0.0.1", int(sys.argv[1]), refuse_other_sites(application), threaded=True))
 
 
 if __name__ == "__main__":

@@ -1,0 +1,41 @@
+"""No storage emulator answers a page of another web site. Every request goes to the emulator's own port."""
+
+import re
+from contextlib import closing
+from http.client import HTTPConnection
+
+import pytest
+
+from fedbucket.emulators.azure_tools import find_azurite
+from fedbucket.emulators.stores import processes
+from fedbucket.loopback import FOREIGN_REQUEST
+
+pytestmark = pytest.mark.lengthy
+
+FOREIGN = [
+    {"Host": "other.example", "Origin": "http://other.example"},
+    {"Host": "localhost.other.example"},
+    {"Host": ""},
+    {"Origin": "http://other.example"},
+    {"Origin": "http://127.0.0.1:1"},
+    {"Origin": "null"},
+]
+
+
+def is_refused(port, method, headers):
+    with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        connection.request(method, "/", headers=headers)
+        response = connection.getresponse()
+        return response.status == 403 and FOREIGN_REQUEST.encode() in response.read()
+
+
+@pytest.mark.parametrize("cloud", ["gcs", "s3", "azure"])
+def test_only_requests_from_this_machine_are_answered(cloud):
+    if cloud == "azure" and find_azurite() is None:
+        pytest.skip("Azurite is not installed: `make dev`")
+    with getattr(processes, cloud)() as variables:
+        port = int(re.search(r"127\.0\.0\.1:(\d+)", str(variables))[1])
+        for method in ("GET", "PUT", "POST", "DELETE", "OPTIONS"):
+            assert [headers for headers in FOREIGN if not is_refused(port, method, headers)] == []
+        assert not is_refused(port, "GET", {})
+        assert not is_refused(port, "GET", {"Host": f"localhost:{port}", "Origin": f"http://localhost:{port}"})
