@@ -39,6 +39,10 @@ def ending_of(output):
     return output.rpartition("\n\n")[2].splitlines()
 
 
+def without_notices(output):
+    return re.sub(r"(?m)^(note|warning): .*\n(  .*\n)*", "", output)
+
+
 def next_command(output):
     return shlex.split(output.rpartition("next: ")[2].replace("\\\n", ""))[1:]
 
@@ -46,13 +50,12 @@ def next_command(output):
 @pytest.mark.lengthy
 def test_many_sites_and_columns_lengthen_neither_output():
     created = run("new", "study", "--from", *write_sites(SITES, columns=40)).stdout
-    without_notices = re.sub(r"(?m)^(note|warning): .*\n(  .*\n)*", "", created)  # which are always whole
-    assert len(without_notices.splitlines()) <= 14
+    assert len(without_notices(created).splitlines()) <= 14
     assert max(map(len, created.splitlines())) <= 100
     for key in Path("study/clients").glob("*.key"):  # only the sites keep them, or `start` warns
         key.unlink()
     started = start("--task", "table")
-    assert len(ending_of(started)) <= 15
+    assert len(ending_of(without_notices(started))) <= 13
     assert max(len(line) for line in started.splitlines() if "file://" not in line) <= 100
     assert all(f"'lab_{number}'" in started for number in range(40))
 

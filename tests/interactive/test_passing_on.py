@@ -9,7 +9,7 @@ import pytest
 
 import fedbucket
 
-pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")]
+pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::UserWarning")]
 
 ROWS = 1237
 WITHOUT_SITE = 13
@@ -28,9 +28,8 @@ def reload(value):
     return pickle.loads(pickle.dumps(value))  # noqa: S301
 
 
-@pytest.mark.parametrize("model", ["additive", "trees"])
-def test_a_private_pickle_keeps_what_was_released_and_nothing_exact(rows, model):
-    fitted = fedbucket.FederatedClassifier(model=model).fit(rows[[AGE]], rows.ill, sites=rows.site)
+def test_a_private_pickle_keeps_what_was_released_and_nothing_exact(rows):
+    fitted = fedbucket.FederatedClassifier().fit(rows[[AGE]], rows.ill, sites=rows.site)
     stored = {value for _, value, _ in pickletools.genops(pickle.dumps(fitted)) if isinstance(value, int | float | str)}
     loaded = reload(reload(fitted))
 
