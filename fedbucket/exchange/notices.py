@@ -29,6 +29,7 @@ WarningCode = Literal[
     "outdated-holdout",
     "weaker-protection",
     "learned-schema",
+    "published-levels",
     "unverified-device",
     "unstated-privacy",
     "small-counts",
@@ -100,6 +101,8 @@ NoteCode = Literal[
     "one-site",
     "new-table",
     "sampled-proposal",
+    "proposed-target",
+    "unused-codes",
     "task-remark",
 ]
 """How to read an answer, or what a command has found. A sound study can have these."""
