@@ -8,6 +8,7 @@ Each commit is installed into a temporary folder and run on this environment's l
 - `NAME-finished.zip`, `NAME-unfinished.zip`, for the commits in `TABLE_COMMITS` and instead of the above: each of
   `table_studies.STUDIES`;
 - `masked-dp-sgd.zip`, for a625a72c: DP-SGD with secure aggregation, killed in round 1;
+- `own-loop.zip`, `estimator.zip`, for 26c7432b: what `script_studies` writes;
 - `package.zip`, for the commits in `RELEASES`: the package, with which `test_mixed_versions` runs an old party;
 - `surface.json`: the public surface, and the digests of some settings files.
 
@@ -39,7 +40,7 @@ from tests.support.checkout import ROOT
 FIXTURES = Path(__file__).with_name("fixtures")
 TASK_COMMITS, TABLE_COMMITS = ("2dafca3", "857a6ba"), tuple(table_studies.STUDIES)
 COMMITS = TASK_COMMITS + TABLE_COMMITS
-RELEASES = {"0.2.0": "92789b4a", "0.3.0": "a625a72c"}
+RELEASES = {"0.2.0": "92789b4a", "0.3.0": "a625a72c", "0.4.0": "26c7432b"}
 CLIENTS = ("hospital-a", "hospital-b", "hospital-c")
 ROUNDS, EPSILON = 3, 4.0
 
@@ -252,6 +253,9 @@ def make_fixtures(commit, folder):
     if commit == "a625a72c":
         record_masked_dp_sgd(old, folder / "masked-dp-sgd", out)
         texts.append(build_prompted_settings())
+    if commit == "26c7432b":
+        record_script_studies(old, folder, out)
+        texts.append((folder / "own-loop/study/federation.toml").read_text())
     if commit in RELEASES.values():
         write_package(old, out / "package.zip")
     surface["digests"] = dict(zip(old.digests(texts), texts, strict=True))
@@ -263,6 +267,13 @@ def record_masked_dp_sgd(old, folder, out):
     write_study(old, folder, federation(DP_SGD))
     add_masking(old, folder / "study")
     record_run(old, folder, out / "masked-dp-sgd.zip", interrupted=True)
+
+
+def record_script_studies(old, folder, out):
+    for name in ("own-loop", "estimator"):
+        (folder / name).mkdir()
+        old.python(folder / name, Path(__file__).with_name("script_studies.py"), name)
+        write_archive(old, folder / name, out / f"{name}.zip")
 
 
 def build_prompted_settings():

@@ -37,6 +37,8 @@ MODELS = {
     "validation": (("--event", "outcome=ill", "--validate", "score.toml"), 1),
     "validation-exact": (("--event", "outcome=ill", "--validate", "score.toml", "--no-privacy"), 1),
     "glm-linear": ((*LINEAR, "--input", "route", "--main-input", "route", *WORDING), 5),
+    "pairs": (("--target", "outcome", "--no-secure-aggregation"), 8),
+    "glm-per-site-exact": ((*GLM, "--no-privacy", "--per-site", "--main-input", "route"), 2),
 }
 COUNTING = {
     "statistics": (("--by", "route"), 2),
@@ -49,7 +51,9 @@ FORMAT_3 = ("additive", "glm", "glm-exact", "survival", "survival-exact", "stati
 FORMAT_4 = ("trees-exact", "encoder", "validation", "validation-exact", "statistics-exact", "counts")
 # "additive" is repeated for its secret hold-out, whose key differs between a local run and a consortium.
 FORMAT_5 = ("additive", "glm-linear", "counts-without-outcome", "named-table")
-STUDIES = {"d0f592f": FORMAT_3, "92789b4a": FORMAT_3 + FORMAT_4, "a625a72c": FORMAT_5}
+# "glm" is repeated for its site effects, and "consortium" for the declarations that an approval binds.
+FORMAT_6 = ("pairs", "glm", "glm-per-site-exact", "consortium")
+STUDIES = {"d0f592f": FORMAT_3, "92789b4a": FORMAT_3 + FORMAT_4, "a625a72c": FORMAT_5, "26c7432b": FORMAT_6}
 CONSORTIUMS = ("consortium", "named-table")
 SCORE = 'link = "logit"\nintercept = -2.6\n[coefficients]\ndose = 0.11\nroute = { oral = -0.8, injected = 0 }\n'
 NOTES = {"ill": "bleeding collapse acute fever", "well": "calm stable routine fine"}
@@ -94,7 +98,10 @@ def add_notes():
 def write_draft(name):
     write_tables()
     options, _ = MODELS.get(name, MODELS["additive"])
-    if name == "encoder":
+    if name == "pairs":  # a third input would triple the size of the screening rounds
+        for site in SITES:
+            replace_in(Path(f"{site}.csv"), r",\w+(,\w+)$", r"\1")
+    elif name == "encoder":
         add_notes()
     elif name == "statistics-exact":
         options = (*options, "--no-privacy")
@@ -105,8 +112,10 @@ def write_draft(name):
         Path("score.toml").write_text(SCORE)
     fedbucket("new", "study", *options, "--from", *(f"{site}.csv" for site in SITES))
     Path("study/local.toml").write_text("baselines = false\n")
-    if name in ("additive", "trees-exact", "encoder", *CONSORTIUMS):
+    if name in ("additive", "pairs", "trees-exact", "encoder", *CONSORTIUMS):
         replace_in(Path("study/federation.toml"), r"^rounds = \d+", "rounds = 3")
+    if name == "pairs":  # "auto" fits none on so few rows
+        replace_in(Path("study/federation.toml"), r'^pairs = "auto"', "pairs = true")
     if name == "encoder":  # an absolute path that holds wherever the archive is unpacked
         replace_in(Path("study/federation.toml"), re.escape(str(Path.cwd())), "/proc/self/cwd")
     if name == "trees-exact":  # masked histograms do not compress

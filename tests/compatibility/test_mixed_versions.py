@@ -144,7 +144,7 @@ def test_the_release_works_beside_heartbeats_and_stated_versions(consortium):
         assert stated == ["0.2.0"] * is_current_parent
     else:
         assert senders == {*SITES, "public"}
-        assert stated in (["0.2.0"], [consortium.version])
+        assert stated in (["0.2.0"], ["0.3.0"], [consortium.version])
     where = ("--parent", consortium.url, "--study", "grove.beside")
     consortium.released(consortium.root, "studies", consortium.url)
     consortium.released(consortium.root, "prune", *where, "--keep", 1, "--yes")

@@ -1,0 +1,84 @@
+"""What users' scripts leave behind, with whichever fedbucket is importable: an unfinished own loop, and a pickle.
+
+`python script_studies.py own-loop|estimator` works in the current directory. It imports nothing of the tests, because
+`make_fixtures` runs it under earlier versions.
+"""
+
+import json
+import pickle
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+from click.testing import CliRunner
+
+import fedbucket
+from fedbucket.commands import main
+from fedbucket.exchange.settings import read_federation
+
+CLIENT_FILES = [Path(f"study/clients/site-{letter}.toml") for letter in "abc"]
+HERE = "file:///STUDY"  # stands for the working directory in a client.toml
+
+
+def run_command(*words):
+    result = CliRunner().invoke(main, [str(word) for word in words], catch_exceptions=False)
+    assert result.exit_code == 0, f"{words}: {result.output}"
+    return result.stdout
+
+
+def parent_url():
+    return Path("parent").resolve().as_uri()
+
+
+def relocate_clients(old, new):
+    for file in CLIENT_FILES:
+        file.write_text(file.read_text().replace(old, new))
+
+
+def poll_clients():
+    """Let each client submit or unmask, and then let the parent act."""
+    for file in CLIENT_FILES:
+        with suppress(TimeoutError, StopIteration):
+            round_ = next(fedbucket.connect(file, quiet=True).rounds(timeout=0))
+            round_.submit({name: array + 0.1 for name, array in round_.weights.items()})
+    run_command("parent", "run", parent_url(), "--once")
+
+
+def write_own_loop():
+    """Write a private, masked study with a server optimizer. One site has fetched the second of its two rounds."""
+    np.savez("initial.npz", weight=np.zeros(3), running_var=np.ones(3), moving_variance=np.ones(3))
+    run_command("new", "study", "--weights", "initial.npz", "--epsilon", 8, "--rounds", 2)
+    settings = Path("study/federation.toml")
+    settings.write_text(settings.read_text().replace('"fedavg"', '"fedavgm"'))
+    digest = read_federation(settings).sha256
+    for file in CLIENT_FILES:
+        state = Path("private", file.stem).resolve().as_uri()
+        pins = f'parent = "{parent_url()}"\nsettings_sha256 = "{digest}"\n'
+        file.write_text(f'state = "{state}"\n{file.read_text()}{pins}')
+        run_command("privacy", "open", file)
+    run_command("start", settings, "--parent", parent_url())
+    poll_clients()
+    poll_clients()
+    run_command("client", "fetch", CLIENT_FILES[0], "--out", "fetched.npz", "--timeout", 0)
+    relocate_clients(Path.cwd().as_uri(), HERE)
+
+
+def write_estimator():
+    random = np.random.default_rng(0)
+    inputs = pd.DataFrame({"dose": random.integers(5, 50, 1500), "route": random.choice(["oral", "injected"], 1500)})
+    outcome = inputs.dose > random.normal(28, 6, 1500)
+    sites = random.choice(["a", "b", "c"], 1500)
+    estimator = fedbucket.FederatedClassifier().fit(inputs, outcome, sites=sites)
+    Path("estimator.pickle").write_bytes(pickle.dumps(estimator))
+    recorded = {
+        "inputs": inputs[:5].to_dict("list"),
+        "sites": sites[:5].tolist(),
+        "probabilities": estimator.predict_proba(inputs[:5], sites=sites[:5]).tolist(),
+    }
+    Path("printed.json").write_text(json.dumps(recorded))
+
+
+if __name__ == "__main__":
+    {"own-loop": write_own_loop, "estimator": write_estimator}[sys.argv[1]]()

@@ -1,0 +1,48 @@
+"""An own loop of 0.4.0 resumes, and an estimator that it pickled predicts the same."""
+
+import json
+import pickle
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from tests.compatibility.make_fixtures import open_fixture
+from tests.compatibility.script_studies import (
+    CLIENT_FILES,
+    HERE,
+    parent_url,
+    poll_clients,
+    relocate_clients,
+    run_command,
+)
+
+
+def test_own_loop_resumes_and_verifies(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with open_fixture("26c7432b/own-loop") as archive:
+        archive.extractall()
+    for path in Path().rglob("*"):
+        path.chmod(0o700 if path.is_dir() else 0o600)
+    relocate_clients(HERE, Path.cwd().as_uri())
+    stored = {path: path.read_bytes() for path in Path("parent").rglob("*.*")}
+
+    run_command("start", "study/federation.toml", "--parent", parent_url())
+    assert "round 2/2: uploaded" in run_command("client", "submit", CLIENT_FILES[0], "fetched.npz")
+    poll_clients()
+    poll_clients()
+
+    assert "2 rounds, 0 bad" in run_command("verify", parent_url())
+    ledger = json.loads(run_command("privacy", "ledger", CLIENT_FILES[0], "--json"))
+    assert ledger["epsilon_spent"] == pytest.approx(8)
+    assert {path: path.read_bytes() for path in stored} == stored
+
+
+def test_pickled_estimator_predicts_the_same():
+    with open_fixture("26c7432b/estimator") as archive:
+        estimator = pickle.loads(archive.read("estimator.pickle"))  # noqa: S301
+        recorded = json.loads(archive.read("printed.json"))
+    probabilities = estimator.predict_proba(pd.DataFrame(recorded["inputs"]), sites=recorded["sites"])
+    np.testing.assert_allclose(probabilities, recorded["probabilities"])
+    assert "AUC" in str(estimator.result_)
