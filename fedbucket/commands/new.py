@@ -27,7 +27,8 @@ from fedbucket.scaffold.templates import DP_SGD, FULL_BATCH, TEMPLATES
 from fedbucket.scaffold.trial_sites import OneTable, SiteData
 from fedbucket.tables.progress import show_reading
 
-_FLAGS = {field: f"--{field}" for field in ("model", "target", "person", "include", "noun", "sites")}
+_FLAGS = {field: f"--{field}" for field in ("model", "target", "person", "include", "noun", "sites", "task")}
+_FLAGS["columns"] = "--input"
 _FLAGS["site"] = "--site-column"
 _FLAGS |= {"is_private": "--no-privacy", "labels": "--label", "units": "--unit", "masked": "--secure-aggregation"}
 _KINDS = RequestOptions(lambda request_class: request_class.options, _FLAGS)
@@ -49,6 +50,12 @@ _DATA = [
         ["--target"],
         metavar="COLUMN[=LEVEL]",
         help="The outcome, and its event.  [default: `target`, or the last column]",
+    ),
+    click.Option(
+        ["--task"],
+        type=click.Choice(["classification", "regression"]),
+        metavar="TASK",
+        help="classification predicts classes, and regression a number.  [default: by the target]",
     ),
     click.Option(
         ["--model"],
@@ -147,6 +154,7 @@ def command(
     sites: int | None = None,
     masked: bool | None = None,
     site_column: str | None = None,
+    task: str | None = None,
     **options: Any,
 ) -> None:
     """Create a study: a prediction, regression, survival analysis or validation.
@@ -163,7 +171,7 @@ def command(
         create_from_weights(click.get_current_context())
         return
     needs_tables = (
-        others or site_column or target or person or include or labels or units or noun or not choice.is_default
+        others or site_column or target or task or person or include or labels or units or noun or not choice.is_default
     )
     if first is None and (needs_tables or (cards and (epsilon or no_privacy))):
         raise click.UsageError("expected tables behind --from: fedbucket new NAME --from a.csv b.csv")
@@ -171,7 +179,14 @@ def command(
     with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
         if first is not None:
             scope = Scope(
-                target, person, include, not no_privacy, _split("--label", labels), _split("--unit", units), noun
+                target,
+                person,
+                include,
+                not no_privacy,
+                _split("--label", labels),
+                _split("--unit", units),
+                noun,
+                task=task,
             )
             tables = _choose_tables([first, *others], site_column, sites)
             request = choice.build_request(scope, find_fitted_model)
