@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from fedbucket.interactive.estimators import (
         FederatedRegressor as FederatedRegressor,
     )
+    from fedbucket.interactive.scorers import SiteScorer as SiteScorer
     from fedbucket.interactive.study import Study, StudyWarning
     from fedbucket.models.table_model import TableModel
     from fedbucket.runs.loading import Source
@@ -45,6 +46,7 @@ __all__ = [
 _ESTIMATORS = ("FederatedClassifier", "FederatedRegressor")  # not in __all__: `import *` must need no extra
 _LAZY = {
     **{name: f"fedbucket.interactive.estimators:{name}" for name in _ESTIMATORS},
+    "SiteScorer": "fedbucket.interactive.scorers:SiteScorer",
     "new": "fedbucket.interactive.creation:new",
     "Result": "fedbucket.runs.result:Result",
     "Study": "fedbucket.interactive.study:Study",
@@ -63,7 +65,7 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'fedbucket' has no attribute {name!r}")
     from fedbucket.extras import own_errors
 
-    with own_errors("sklearn" if name in _ESTIMATORS else None):
+    with own_errors("sklearn" if name in (*_ESTIMATORS, "SiteScorer") else None):
         return resolve_name(_LAZY[name])
 
 
