@@ -17,6 +17,7 @@ import numpy as np
 from distributed import Client, KilledWorker, LocalCluster, Security
 
 from fedbucket import __version__
+from fedbucket.client.dask_nanny import RestoringNanny
 from fedbucket.exchange.errors import BlockLost, ClusterError, FedbucketError
 from fedbucket.exchange.settings.dask import DaskSettings, is_protected
 from fedbucket.tables.blocks.building import Item, Result
@@ -96,7 +97,12 @@ class Cluster:
         if self.client.status != "running":
             raise ConnectionError("the scheduler is gone")
         while not (workers := self.client.nthreads()):
-            self.client.wait_for_workers(1, timeout=self._settings.timeout)
+            # An adaptive cluster starts workers only for tasks. This one holds no data, since no worker is checked yet.
+            demand = self.client.submit(int, pure=False)
+            try:
+                self.client.wait_for_workers(1, timeout=self._settings.timeout)
+            finally:
+                demand.release()
         return dict(workers)
 
     def _wait_for(self, future: Any) -> Any:
@@ -180,6 +186,7 @@ def _start_workers(settings: DaskSettings, scratch: Path) -> Iterator[LocalClust
             n_workers=settings.workers,
             threads_per_worker=1,
             processes=True,
+            worker_class=RestoringNanny,
             memory_limit=0,
             security=True,
             host=_LOOPBACK,

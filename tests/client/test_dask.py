@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from distributed import Security
+from distributed import LocalCluster, Security
 
 from fedbucket.client import dask_cluster
 from fedbucket.client.blocks import close_clusters
@@ -169,3 +169,32 @@ def test_local_workers_use_tls_on_loopback_without_a_dashboard_or_spilling(root,
 def test_unsafe_settings_are_refused_when_they_are_read(dask, problem):
     with pytest.raises(SettingsError, match=problem):
         client_with("unused", dask=dask)
+
+
+@pytest.mark.lengthy
+def test_only_the_workers_are_limited_to_one_thread_also_after_a_restart(root, tmp_path, monkeypatch):
+    monkeypatch.delenv("MKL_NUM_THREADS", raising=False)
+    before = dict(os.environ)
+    cluster = Cluster(client_with("unused", dask={"workers": 2}).dask, Path(), root)
+    try:
+        assert dict(os.environ) == before
+        cluster.client.restart_workers(list(cluster.client.nthreads())[:1])
+        assert dict(os.environ) == before
+        processes = cluster.client.run(os.getpid).values()
+        assert [psutil.Process(pid).environ()["MKL_NUM_THREADS"] for pid in processes] == ["1", "1"]
+    finally:
+        cluster.close()
+
+
+@pytest.mark.lengthy
+def test_a_cluster_scales_from_zero(root):
+    network = {"protocol": "tcp://", "host": "127.0.0.1", "dashboard_address": None}
+    scheduler = {"dashboard": False, "dashboard_address": "127.0.0.1:0"}
+    with LocalCluster(n_workers=0, processes=False, scheduler_kwargs=scheduler, **network) as adaptive:
+        adaptive.adapt(minimum=0, maximum=1, interval="200ms")
+        settings = client_with("unused", dask={"scheduler": adaptive.scheduler_address}).dask
+        cluster = Cluster(settings, Path(), root)
+        try:
+            assert list(cluster.map(abs, [-1, -2])) == [1, 2]
+        finally:
+            cluster.close()
