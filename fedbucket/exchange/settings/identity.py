@@ -1,4 +1,4 @@
-"""Cross-cloud identities of functions. They consist of public identifiers, and need no stored key.
+"""Identities of functions in another cloud or tenant. They consist of public identifiers, and need no stored key.
 
 The function's own cloud issues a token for it, and the other cloud trusts that issuer (`infra/modules/trust-…`).
 """
@@ -35,4 +35,16 @@ class AzureInGoogle(Document):
     """The application, api://…, for which the managed identity requests its token: the provider's audience."""
 
 
-Identity = Annotated[GoogleInAzure | AzureInGoogle, Field(discriminator="trust")]
+class AzureInAzure(Document):
+    """An Azure managed identity that signs in to another tenant as a multi-tenant application."""
+
+    trust: Literal["azure-to-azure"]
+    bucket: AzureUrl
+    """The URL of the bucket, or a prefix of it."""
+    tenant: Text
+    """The id of the bucket's tenant."""
+    client: Text
+    """The client id of the application that has the managed identity as its federated credential."""
+
+
+Identity = Annotated[GoogleInAzure | AzureInGoogle | AzureInAzure, Field(discriminator="trust")]

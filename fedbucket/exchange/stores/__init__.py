@@ -62,7 +62,7 @@ def open_store(url: str, identities: "Sequence[Identity]" = ()) -> PrunableStore
 def _find_identity(url: str, scheme: urls.Scheme, identities: "Sequence[Identity]") -> "Identity | None":
     path = f"{url.rstrip('/')}/"
     fitting = [
-        each for each in identities if each.trust == scheme.trust and path.startswith(f"{each.bucket.rstrip('/')}/")
+        each for each in identities if each.trust in scheme.trusts and path.startswith(f"{each.bucket.rstrip('/')}/")
     ]
     return max(fitting, key=lambda each: len(each.bucket), default=None)
 

@@ -13,7 +13,7 @@ import re
 import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from email.utils import formatdate
+from email.utils import formatdate, parsedate_to_datetime
 from functools import cache
 from typing import Any, BinaryIO
 
@@ -36,16 +36,20 @@ from requests import Session
 from urllib3.exceptions import HTTPError
 
 from fedbucket.exchange.errors import NotFound, StoreError
-from fedbucket.exchange.settings import GoogleInAzure
+from fedbucket.exchange.settings.identity import AzureInAzure, GoogleInAzure
+from fedbucket.exchange.stores import azure_in_azure
 from fedbucket.exchange.stores.cloud import CloudStore, Entry, Page, Protection
 from fedbucket.exchange.stores.parts import PART, Ranged, Upload
-from fedbucket.exchange.stores.retries import CONNECT, READ, Fault, date_of
+from fedbucket.exchange.stores.retries import CONNECT, READ, WRONG_CLOCK, Fault, date_of
 from fedbucket.exchange.stores.spool import Spool
 from fedbucket.exchange.stores.transport import stream_uploads
 from fedbucket.exchange.stores.urls import EMULATED_BUCKET, describe_missing_emulator
 
+_Identity = GoogleInAzure | AzureInAzure
+
 PUT_BLOB_LIMIT = 5000 * 2**20  # bytes: the most that Azure accepts in one Put Blob
 _ONLY_NEW: dict[str, Any] = {"match_condition": MatchConditions.IfMissing}
+_CLOCK_TOLERANCE = 15 * 60  # seconds by which Azure lets a request's date differ from its own
 _SCOPE = "https://storage.azure.com/.default"
 _QUEUE = re.compile(r"https?://(?:[\d.:]+/)?(\w+)[^/]*/([\w-]+)")  # an emulator has the account in the path
 _TIMEOUTS: dict[str, Any] = {"connection_timeout": CONNECT, "read_timeout": READ}
@@ -56,7 +60,7 @@ _CLIENT: dict[str, Any] = {
 }
 
 
-def open_url(url: str, bucket: str, prefix: str, identity: GoogleInAzure | None) -> "AzureStore":
+def open_url(url: str, bucket: str, prefix: str, identity: _Identity | None) -> "AzureStore":
     """Return the container at `url`."""
     account, _, container = bucket.partition("/")
     connection = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "")  # noqa: TID251 - read as the SDKs do
@@ -87,7 +91,7 @@ class AzureStore(CloudStore):
     faults = (AzureError, HTTPError, OSError)
     single = 64 * 2**20  # a larger stream is spooled to a temporary file
 
-    def __init__(self, account: str, container: str, prefix: str = "", identity: GoogleInAzure | None = None) -> None:
+    def __init__(self, account: str, container: str, prefix: str = "", identity: _Identity | None = None) -> None:
         super().__init__(f"az://{account}/{container}", prefix)
         client = self._call("", lambda: _connect(account, _credential(identity)), StoreError)
         self._container = client.get_container_client(container)
@@ -102,6 +106,8 @@ class AzureStore(CloudStore):
         code = getattr(error, "error_code", None) or header_code or type(error).__name__
         if code == "InvalidBlockList":  # another writer's commit or put has discarded our blocks
             return Fault(404, code)
+        if code == "AuthenticationFailed" and _is_clock_wrong(response):
+            return Fault(403, WRONG_CLOCK)
         without_login = isinstance(error, ClientAuthenticationError) and error.status_code != 403
         status = 401 if without_login else error.status_code
         # Without a response or an error code (which our own identity errors have), no credentials were found.
@@ -291,9 +297,20 @@ class _Clock:
         return date_of(self.headers)
 
 
-def _credential(identity: GoogleInAzure | None) -> TokenCredential | None:
+def _is_clock_wrong(response: Any) -> bool:
+    """Compare the dates of a request and its response. Azure names the cause only in a body, which HEAD lacks."""
+    sent = response.request.headers.get("x-ms-date")
+    if sent is None or "date" not in response.headers:
+        return False
+    skew = parsedate_to_datetime(sent).timestamp() - date_of(response.headers)
+    return abs(skew) > _CLOCK_TOLERANCE
+
+
+def _credential(identity: _Identity | None) -> TokenCredential | None:
     if identity is None:
         return None
+    if isinstance(identity, AzureInAzure):
+        return azure_in_azure.credential(identity.tenant, identity.client)
     from fedbucket.exchange.stores import google_in_azure  # only a cross-cloud identity needs Google's package
 
     return google_in_azure.credential(identity.tenant, identity.client)

@@ -22,7 +22,7 @@ from fedbucket.exchange.errors import StoreError, StoreUnavailable, VersionMisma
 from fedbucket.exchange.settings import AzureInGoogle
 from fedbucket.exchange.stores.cloud import CloudStore, Entry, Page, Protection
 from fedbucket.exchange.stores.parts import PART, Ranged, Upload
-from fedbucket.exchange.stores.retries import CONNECT, READ, REMEDIES, Fault, date_of
+from fedbucket.exchange.stores.retries import CONNECT, READ, REMEDIES, WRONG_CLOCK, Fault, date_of
 from fedbucket.exchange.stores.transport import stream_uploads
 from fedbucket.exchange.stores.urls import EMULATED_BUCKET, describe_missing_emulator
 
@@ -159,6 +159,8 @@ class GcsStore(CloudStore):
 
 def _error_code(error: Exception, answer: Any) -> str:
     """Return Google's code for a refusal that no permission would fix; otherwise the name of the SDK's error."""
+    if isinstance(error, RefreshError) and re.search(r"invalid_grant.*\biat\b", str(error)):
+        return WRONG_CLOCK  # "iat" is the time at which this machine signed its request for a token
     if isinstance(error, RefreshError) and re.match("invalid_grant|Reauthentication", str(next(iter(error.args), ""))):
         return "ExpiredLogin"  # a user's login
     said = answer.content if answer is not None and answer.status_code == 403 else b""

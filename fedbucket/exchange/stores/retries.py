@@ -18,12 +18,14 @@ PAUSES = (0.2, 0.5, 1.0, 2.0, 4.0)  # seconds between attempts; close to the bac
 TRANSIENT = {0, 408, 429, 500, 502, 503, 504}
 _T = TypeVar("_T")
 
+WRONG_CLOCK = "RequestTimeTooSkewed"  # S3's code, which the other stores adopt
 _EXPIRED, _REGION = "the login has expired: run", "the bucket is in another region: run"
 REMEDIES: Mapping[str, str] = {
     "accessNotConfigured": "Cloud Storage is off in the project: run `gcloud services enable storage.googleapis.com`",
     "accountDisabled": "the project has no billing: run `gcloud billing projects link PROJECT --billing-account ID`",
     "ExpiredLogin": f"{_EXPIRED} `gcloud auth application-default login`",
     "ExpiredToken": f"{_EXPIRED} `aws sso login`",
+    WRONG_CLOCK: "this machine's clock differs from the cloud's: synchronize it, as with `timedatectl set-ntp true`",
     "PermanentRedirect": f"{_REGION} `export AWS_DEFAULT_REGION=REGION` with the bucket's own",
     "AuthorizationHeaderMalformed": f"{_REGION} `export AWS_DEFAULT_REGION=REGION` with the bucket's own",
     "NotImplemented": "the store does not implement this request: fedbucket needs conditional writes (If-None-Match)",

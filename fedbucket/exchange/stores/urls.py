@@ -24,7 +24,7 @@ class Scheme:
         extra: the extra that installs its SDK, as in `pip install 'fedbucket[extra]'`; None if it needs none. Schemes
             with an extra are cloud buckets, whose URLs may continue with a prefix or an object's key.
         library: the top-level package of the SDK.
-        trust: the kind of `[[identity]]` that gives another cloud's function access; None if there is none.
+        trusts: the kinds of `[[identity]]` that give access to a function of another cloud or tenant.
         shared: whether settings may name it. An in-memory bucket means nothing to other processes.
     """
 
@@ -34,12 +34,14 @@ class Scheme:
     module: str
     extra: str | None = None
     library: str | None = None
-    trust: str | None = None
+    trusts: tuple[str, ...] = ()
     shared: bool = True
 
 
-GOOGLE = Scheme("gs", "[^/]+", "gs://bucket", "gcs", "gcp", "google", "azure-to-gcp")
-AZURE = Scheme("az", "[^/]+/[^/]+", "az://account/container", "azure", "azure", "azure", "gcp-to-azure")
+GOOGLE = Scheme("gs", "[^/]+", "gs://bucket", "gcs", "gcp", "google", ("azure-to-gcp",))
+AZURE = Scheme(
+    "az", "[^/]+/[^/]+", "az://account/container", "azure", "azure", "azure", ("gcp-to-azure", "azure-to-azure")
+)
 SCHEMES: tuple[Scheme, ...] = (
     Scheme("file", ".+", "file:///folder", "file"),
     GOOGLE,

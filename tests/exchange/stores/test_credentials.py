@@ -25,10 +25,12 @@ from emulation.identities import LIFETIME, AppService, EntraId, GoogleSts, Issue
 from emulation.internet import Answer, Asked, Site, internet
 from fedbucket.exchange.errors import StoreError
 from fedbucket.exchange.settings import AzureInGoogle, GoogleInAzure, Identity
+from fedbucket.exchange.settings.identity import AzureInAzure
 from fedbucket.exchange.stores import (
     Store,
     _find_identity,
     azure,
+    azure_in_azure,
     azure_in_google,
     gcs,
     google_in_azure,
@@ -78,6 +80,8 @@ class Way:
     def credential(self) -> object:
         if isinstance(self.identity, GoogleInAzure):
             return google_in_azure.credential(self.identity.tenant, self.identity.client)
+        if isinstance(self.identity, AzureInAzure):
+            return azure_in_azure.credential(self.identity.tenant, self.identity.client)
         return azure_in_google.credential(self.identity.provider, self.identity.resource)
 
     @property
@@ -86,10 +90,14 @@ class Way:
         return len(self.proofs.issued), len(self.passes.issued)
 
 
-@pytest.fixture(params=["gcp-to-azure", "azure-to-gcp"])
+@pytest.fixture(params=["gcp-to-azure", "azure-to-gcp", "azure-to-azure"])
 def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Way]:
-    cloud, make = {"gcp-to-azure": ("azure", google_to_azure), "azure-to-gcp": ("gcs", azure_to_google)}[request.param]
-    for module in (azure_in_google, google_in_azure):
+    cloud, make = {
+        "gcp-to-azure": ("azure", google_to_azure),
+        "azure-to-gcp": ("gcs", azure_to_google),
+        "azure-to-azure": ("azure", azure_to_azure),
+    }[request.param]
+    for module in (azure_in_azure, azure_in_google, google_in_azure):
         module.credential.cache_clear()
     with running(cloud) as url:
         behind(url).make()
@@ -117,6 +125,18 @@ def google_to_azure(url: str) -> tuple[Way, Mapping[str, Site], Mapping[str, str
         trust="gcp-to-azure", bucket=url.rpartition("/")[0], tenant=entra.tenant, client=entra.client
     )
     return Way(url, identity, google, entra.azure, entra, metadata, AZURE, entrance), sites, {}
+
+
+def azure_to_azure(url: str) -> tuple[Way, Mapping[str, Site], Mapping[str, str]]:
+    own_tenant = Issuer("https://login.microsoftonline.com/66666666/v2.0")
+    platform = AppService(own_tenant)
+    entra = EntraId(own_tenant, "user-assigned")
+    host, entrance = azure_door(entra.azure)
+    sites = {"identity.invalid": platform, "login.microsoftonline.com": entra, host: entrance}
+    variables = {"IDENTITY_ENDPOINT": "http://identity.invalid/msi/token", "AZURE_CLIENT_ID": "chosen-client"}
+    identity = AzureInAzure(trust="azure-to-azure", bucket=url, tenant=entra.tenant, client=entra.client)
+    way = Way(url, identity, own_tenant, entra.azure, entra, platform, AZURE, entrance)
+    return way, sites, platform.environment | variables
 
 
 def azure_door(trusted: Issuer) -> tuple[str, Site]:
@@ -183,6 +203,16 @@ def test_of_several_managed_identities_the_environment_names_one(way: Way, monke
     monkeypatch.setenv("AZURE_CLIENT_ID", "chosen-client")
     way.service.subject = "user-assigned"
     assert way.open().create("a", b"data")
+
+
+@pytest.mark.parametrize("way", ["azure-to-azure"], indirect=True)
+def test_a_removed_application_gets_no_new_token(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = way.open()
+    store.create("a", b"data")
+    way.service.client = "removed"
+    later(monkeypatch, LIFETIME + 1)
+    with pytest.raises(StoreError, match="AADSTS700016"):
+        store.read("a")
 
 
 # A function and a bucket in one cloud
@@ -318,7 +348,9 @@ def test_a_refusal_is_an_error_that_says_why_and_holds_no_secret(
 ) -> None:
     break_trust(way)
     store = way.open()
-    reason = in_azure if isinstance(way.identity, GoogleInAzure) else in_google
+    reason = in_google if isinstance(way.identity, AzureInGoogle) else in_azure
+    if isinstance(way.identity, AzureInAzure) and break_trust is no_proof:
+        reason = "no_azure_token"
     for act in (lambda: store.create("a", b"data"), lambda: store.read("a"), lambda: list(store.list(""))):
         with pytest.raises(StoreError, match=f"{store.url}: refused with 401 {reason}; check") as caught:
             act()

@@ -4,14 +4,16 @@ import json
 import socket
 import time
 from contextlib import contextmanager
+from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from threading import Thread
 
 import pytest
+from google.auth.exceptions import RefreshError
 
 from emulation.internet import Answer, internet
 from fedbucket.emulators.hosts.ports import free_port
-from fedbucket.exchange.errors import AccessDenied, StoreUnavailable
+from fedbucket.exchange.errors import AccessDenied, StoreError, StoreUnavailable
 from fedbucket.exchange.probing import ProbeResponder
 from fedbucket.exchange.stores import open_store, retries
 
@@ -147,3 +149,38 @@ def test_the_doctor_blames_a_storage_firewall_and_passes_no_permission(connect, 
     assert finding.sound is False
     assert "network rules" in finding.came
     assert "network" in finding.todo
+
+
+@pytest.mark.parametrize(
+    ("url", "code", "hours"),
+    [
+        ("s3://bucket", "RequestTimeTooSkewed", 2),
+        ("az://account/bucket", "AuthenticationFailed", 2),
+        ("az://account/bucket", "AuthenticationFailed", -2),
+        ("az://account/bucket", "AuthenticationFailed", 0),
+    ],
+)
+def test_a_refusal_names_the_clock_only_if_it_is_wrong(connect, monkeypatch, url, code, hours):
+    date = formatdate(time.time() + 3600 * hours, usegmt=True)
+    monkeypatch.setattr(BaseHTTPRequestHandler, "date_time_string", lambda _: date)
+    headers = {"Content-Type": "application/xml", "x-ms-error-code": code}
+    body = f"<Error><Code>{code}</Code><Message>Refused.</Message></Error>"
+    with answering(403, headers, body.encode()) as endpoint:
+        store = connect(url, endpoint)
+        for request in (store.stat, store.read, lambda key: store.create(key, b"")):
+            with pytest.raises(StoreError, match="clock" if hours else "permissions"):
+                request("a")
+
+
+@pytest.mark.parametrize(
+    ("description", "cause"),
+    [("Invalid JWT: Check your 'iat' and 'exp' values.", "clock"), ("Token has been expired or revoked.", "login")],
+)
+def test_googles_invalid_grant_is_a_wrong_clock_or_an_expired_login(connect, monkeypatch, description, cause):
+    def refuse(*_):
+        raise RefreshError(f"invalid_grant: {description}")
+
+    store = connect("gs://bucket", f"http://127.0.0.1:{free_port()}")
+    monkeypatch.setattr(store, "_head", refuse)
+    with pytest.raises(StoreError, match=cause):
+        store.stat("a")
