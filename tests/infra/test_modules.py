@@ -191,3 +191,7 @@ def test_keys_logs_networks_and_the_timers_region_reach_every_module_that_takes_
 def test_a_key_does_not_replace_an_existing_image_repository():
     images = blocks(INFRA / "modules" / "functions-gcp", "resource")["google_artifact_registry_repository.images"]
     assert [text_of(each) for each in images["lifecycle"][0]["ignore_changes"]] == ["kms_key_name"]
+
+
+def test_the_client_module_leaves_the_default_hours_to_its_job():
+    assert re.search(r"hours += optional\(number\)", (INFRA / "modules/client-gcp/variables.tf").read_text())

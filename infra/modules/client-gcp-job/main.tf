@@ -2,9 +2,12 @@
 # GPU.
 
 locals {
+  hours        = coalesce(var.hours, var.gpu ? 1 : 12)
+  uses_preview = var.scratch_gib != null || (var.gpu && local.hours > 1)
+
   # An execution polls until the next one is due, and stops a minute before its own time limit.
   interval_minutes = try(tonumber(regex("^[*]/([0-9]+) ", var.schedule)[0]), 60 * regex("^[0-9]+ [*]/([0-9]+) ", var.schedule)[0], can(regex("^[0-9]+ [*] ", var.schedule)) ? 60 : startswith(var.schedule, "* ") ? 1 : 30)
-  poll_seconds     = max(0, floor(min(60 * local.interval_minutes, var.hours * 3600 - 60)))
+  poll_seconds     = max(0, floor(min(60 * local.interval_minutes, local.hours * 3600 - 60)))
   scratch_paths    = var.scratch_gib == null ? [] : ["/scratch"]
 }
 
@@ -14,13 +17,13 @@ resource "google_cloud_run_v2_job" "this" {
   name                = var.name
   deletion_protection = false # the job has no state: checkpoints are in private state
   labels              = var.labels
-  launch_stage        = var.scratch_gib == null ? null : "BETA" # for the disk
+  launch_stage        = local.uses_preview ? "BETA" : null
 
   template {
     template {
       service_account               = var.service_account
       encryption_key                = var.kms_key
-      timeout                       = "${var.hours * 3600}s"
+      timeout                       = "${local.hours * 3600}s"
       max_retries                   = 10 # paused training exits with 75, which counts as a failure; the retry resumes it
       gpu_zonal_redundancy_disabled = var.gpu ? true : null
 

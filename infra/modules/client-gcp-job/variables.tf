@@ -69,15 +69,15 @@ variable "gpu" {
 }
 
 variable "hours" {
-  description = "Hours that one attempt may run. Longer training resumes in the next attempt."
+  description = "Hours that one attempt may run. Longer training resumes in the next attempt. null for 12, or 1 with a GPU, for which more is a preview with the launch stage `BETA`."
   type        = number
-  default     = 12
+  default     = null
   validation {
-    condition     = var.hours > 0 && var.hours <= 168
+    condition     = var.hours == null ? true : var.hours > 0 && var.hours <= 168
     error_message = "Cloud Run lets a job's task run for 168 hours at most."
   }
   validation {
-    condition     = !var.gpu || var.hours <= 12
+    condition     = !var.gpu || coalesce(var.hours, 1) <= 12
     error_message = "With a GPU Cloud Run lets a job's task run for 12 hours at most. Training that takes longer resumes in the next try."
   }
 }

@@ -154,7 +154,7 @@ variable "job" {
   type = object({
     image       = string
     gpu         = optional(bool, false)
-    hours       = optional(number, 12)
+    hours       = optional(number)
     memory_gib  = optional(number, 16)
     cpu         = optional(number, 4)
     schedule    = optional(string, "*/30 * * * *")

@@ -31,8 +31,13 @@ resource "google_project_iam_member" "this" {
   dynamic "condition" {
     for_each = each.value.bucket[*]
     content {
-      title      = "one bucket"
-      expression = "resource.name == \"projects/_/buckets/${condition.value}\" || resource.name.startsWith(\"projects/_/buckets/${condition.value}/objects/\")"
+      title = "one bucket"
+      expression = join(" || ", concat(
+        ["resource.name == \"projects/_/buckets/${condition.value}\""],
+        ["resource.name.startsWith(\"projects/_/buckets/${condition.value}/objects/\")"],
+        # With a key, Google appends the key's hash to the bucket's name.
+        local.kms_key == null ? [] : ["resource.name.startsWith(\"projects/_/buckets/${condition.value}-\")"],
+      ))
     }
   }
 }

@@ -137,3 +137,26 @@ run "an_empty_disk_is_refused" {
   }
   expect_failures = [var.scratch_gib]
 }
+
+run "a_gpu_job_defaults_to_one_hour" {
+  command = plan
+  variables {
+    gpu = true
+  }
+  assert {
+    condition     = google_cloud_run_v2_job.this.template[0].template[0].timeout == "3600s" && !local.uses_preview
+    error_message = "Expected no preview."
+  }
+}
+
+run "a_longer_gpu_job_declares_the_preview" {
+  command = plan
+  variables {
+    gpu   = true
+    hours = 12
+  }
+  assert {
+    condition     = google_cloud_run_v2_job.this.template[0].template[0].timeout == "43200s" && google_cloud_run_v2_job.this.launch_stage == "BETA"
+    error_message = "Expected the given hours, as a preview."
+  }
+}

@@ -570,3 +570,14 @@ run "a_second_repository_takes_the_builds" {
     error_message = "Expected access to the second repository, and the first to stay."
   }
 }
+
+run "with_a_key_the_build_reads_the_bucket_with_its_hash" {
+  command = plan
+  variables {
+    kms_key = "projects/p/locations/europe-west1/keyRings/r/cryptoKeys/k"
+  }
+  assert {
+    condition     = endswith(google_project_iam_member.this["build_source"].condition[0].expression, " || resource.name.startsWith(\"projects/_/buckets/gcf-v2-sources-7-europe-west1-\")")
+    error_message = "Expected this region's source buckets."
+  }
+}
