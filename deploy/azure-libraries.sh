@@ -10,6 +10,11 @@
 #
 #     deploy/azure-libraries.sh --tables FOLDER
 #     fedbucket package azure --tables --libraries FOLDER
+#
+# The parent has its own libraries:
+#
+#     deploy/azure-libraries.sh --parent FOLDER
+#     fedbucket package azure --parent-libraries FOLDER
 set -eu
 requirements="$(dirname "$0")/../azure_function/client/requirements.txt"
 index=https://download.pytorch.org/whl/cpu
@@ -19,8 +24,11 @@ if [ "${1:-}" = --tables ]; then
 elif [ "${1:-}" = --encoders ]; then
   requirements="${requirements%.txt}-encoders.txt"
   shift
+elif [ "${1:-}" = --parent ]; then
+  requirements="$(dirname "$0")/../azure_function/parent/requirements.txt" index=
+  shift
 fi
-folder="${1:?"usage: deploy/azure-libraries.sh [--tables | --encoders] FOLDER [REQUIREMENTS]"}"
+folder="${1:?"usage: deploy/azure-libraries.sh [--tables | --encoders | --parent] FOLDER [REQUIREMENTS]"}"
 if [ $# -gt 1 ]; then set -- -r "$2"; else set -- --no-deps; fi # ours are complete, and those of a task need not be
 python3 -m pip install --quiet --disable-pip-version-check --upgrade --no-compile --only-binary :all: \
   --python-version 3.13 --platform manylinux_2_28_x86_64 --platform manylinux_2_17_x86_64 --platform manylinux2014_x86_64 \

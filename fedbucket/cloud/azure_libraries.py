@@ -1,4 +1,4 @@
-"""What a client's package for Azure brings along: the libraries of its requirements.txt, without what never runs there.
+"""What a package for Azure brings along: the libraries of its requirements.txt, without what never runs there.
 
 Azure installs requirements in a minute, in which PyTorch is not installed, and has little room for a package.
 """

@@ -1,26 +1,18 @@
 """The package of a member's functions, built from the tasks and requirements that its Terraform root keeps."""
 
 import shutil
-import subprocess
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from fedbucket.cloud.azure_pip import install_libraries
 from fedbucket.cloud.packaging import choose_variant, describe_excess, package, read_tasks
-from fedbucket.cloud.requirements import Variant, list_requirements, pin_file, read_requirements, refuse_conflicts
+from fedbucket.cloud.requirements import list_requirements, pin_file, read_requirements, refuse_conflicts
 from fedbucket.cloud.terraform_root import Cloud
-from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.task_files import MAIN_MODULE, is_task
 
-AZURE_PIP_OPTIONS = (  # as in deploy/azure-libraries.sh
-    *("--no-compile", "--only-binary", ":all:", "--python-version", "3.13"),
-    *("--platform", "manylinux_2_28_x86_64", "--platform", "manylinux_2_17_x86_64"),
-    *("--platform", "manylinux2014_x86_64"),
-)
-_TORCH_INDEX = "https://download.pytorch.org/whl/cpu"
 # In a root's requirements.txt, these lines mark a deployment with encoders, and install them in a job's image. The
 # pins are those of the package's own requirements, or of the image's constraints.
 _ENCODERS, _EARLIER_ENCODERS = "pillow>=10.3\ntransformers>=5,<6\n", "pillow>=10.1\ntransformers>=5,<6\n"
@@ -107,7 +99,10 @@ def build_package(
     if has_job and cloud == "azure":
         tasks, imported, declared, variant = [], None, [], "tables"
     if cloud == "azure":
-        libraries, imported = libraries or _install_libraries(folder / "libraries", variant, declared, announce), None
+        imported = None
+        if libraries is None:
+            pins = pin_file(cloud, variant)
+            libraries = install_libraries(folder / "libraries", pins, announce, declared, has_torch=variant != "tables")
     (folder / "dist").mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=folder / "dist") as unchecked:
         options = {"tables": variant == "tables", "encoders": variant == "encoders", "is_idle": has_job}
@@ -116,23 +111,3 @@ def build_package(
         if excess is not None:
             raise SettingsError(str(folder), [f"{excess}. Nothing was applied"])
         client.replace(folder / "dist" / client.name)
-
-
-def _install_libraries(cache: Path, variant: Variant, imported: list[Path], announce: Callable[[str], None]) -> Path:
-    """Return a folder with the libraries for Azure's Python, which are installed unless `cache` has the same ones."""
-    files = [pin_file("azure", variant), *imported]
-    installed = cache / sha256(b"\0".join(file.read_bytes() for file in files))[:16]
-    if installed.exists():
-        return installed
-    announce("Installing the functions' libraries with pip, because Azure's remote build is limited to one minute.")
-    shutil.rmtree(cache, ignore_errors=True)
-    command = [
-        *(sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *AZURE_PIP_OPTIONS),
-        *(["--extra-index-url", _TORCH_INDEX] if variant != "tables" else []),
-        *([] if imported else ["--no-deps"]),  # our list is complete, but a task's need not be
-        *(f"--requirement={file}" for file in files),
-        f"--target={cache / 'partial'}",
-    ]
-    if subprocess.run(command, check=False).returncode:
-        raise SettingsError("pip", ["failed: fix the error above and rerun, or pass a folder with --libraries"])
-    return (cache / "partial").rename(installed)

@@ -39,6 +39,7 @@ def package(
     tables: bool = False,
     encoders: bool = False,
     is_idle: bool = False,
+    parent_libraries: Path | None = None,
 ) -> list[Path]:
     """Write the functions of `cloud`, gcp or azure, into the folder `out`, and return the zips.
 
@@ -50,13 +51,17 @@ def package(
         tables: make a client's zip without PyTorch, which serves only the table models that are fitted from sums.
         encoders: make a client's zip that also runs pretrained encoders.
         is_idle: a job replaces the functions, so the zip needs none of the libraries that only train.
+        parent_libraries: a folder of libraries for the parent's zip, for Azure.
 
     Raises:
         SettingsError: a task is no Python module, two files of the client's zip would have one name, or there are no
             such libraries. Nothing is written then.
         TaskError: the tasks' requirements conflict with ours, or with each other. Nothing is written then.
     """
-    zips: dict[Path, list[_Entry]] = {out / f"{cloud}-parent.zip": list(_files(cloud, "parent"))}
+    parent: list[_Entry] = list(_files(cloud, "parent"))
+    if parent_libraries is not None:
+        parent += libraries(parent_libraries, needs_torch=False)
+    zips = {out / f"{cloud}-parent.zip": parent}
     read_tasks(tasks)
     variant = choose_variant(tasks, tables=tables, encoders=encoders)
     declared = [*filter(None, [imported]), *list_requirements(tasks)]

@@ -49,6 +49,11 @@ def pin_file(cloud: str, variant: Variant) -> Path:
     return Path(str(files(f"fedbucket.{cloud}_function.client") / PIN_FILES[variant]))
 
 
+def parent_pin_file(cloud: str) -> Path:
+    """Return the file with the pinned requirements of the parent's functions."""
+    return Path(str(files(f"fedbucket.{cloud}_function.parent") / REQUIREMENTS))
+
+
 def list_requirements(tasks: Sequence[Path]) -> list[Path]:
     """Return the requirements files that task folders declare."""
     return [task / REQUIREMENTS for task in tasks if (task / REQUIREMENTS).is_file()]

@@ -21,7 +21,7 @@ class GoogleIdentity(Document):
 
 
 class AzureIdentity(Document):
-    """The managed identity of a party's functions."""
+    """The managed identity of a party's functions. For a parent in another tenant, `audience` is its application."""
 
     tenant: Uuid
     principal: Uuid

@@ -95,7 +95,7 @@ class Root:
             raise SettingsError(str(_INFRA), [problem])
         self.write_record(record)  # first: it marks the folder as ours
         shutil.rmtree(self.folder / "modules", ignore_errors=True)
-        for source in sorted(_INFRA.glob("modules/*/*.tf")):
+        for source in [*_INFRA.glob("modules/*/*.tf"), *_INFRA.glob("modules/*/*.sh")]:
             _write_text(self.folder / source.relative_to(_INFRA), source.read_text(encoding="utf-8"))
         body = example.read_text(encoding="utf-8").partition("\n")[2].replace('"../../modules/', '"./modules/')
         _write_text(self.folder / "main.tf", _HEADING + body)

@@ -33,8 +33,6 @@ def plan_root(
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the root's variables and the parent's Terraform card; raises SettingsError. Nothing is written."""
     settings = draft.settings
-    if options.libraries and record.cloud != "azure":
-        raise click.UsageError("--libraries applies only to Azure: Google Cloud installs them itself")
     card = check_parent_card(invitation, settings.id, root.read_card(record.consortium))
     existing = root.read_variables()
     variables = merge_variables(record, existing, options.placement, settings.id, os.urandom, root.may_hold_storage)
@@ -59,6 +57,11 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
     root.write_card(record.consortium, card)
     draft.write()
     click.echo(visible(f"The parent's {describe_identity(card)} may create and read tickets in your inbox."))
+    if record.cloud == "azure" and card["azure"]:
+        click.echo(
+            "If that is not your tenant, you get no inbox, and the apply registers an application for your functions. "
+            "That needs the Entra role Application Developer, unless all users may register applications."
+        )
 
 
 def read_deployment(root: Root, record: Record, client: Path) -> tuple[Draft, dict[str, Any]]:
@@ -87,4 +90,6 @@ def list_next_steps(root: Root, record: Record, card: Card, out: Path, client: s
         yield f"\nSend {out} to the parent. Every member will see your id and {card.member.examples} declared examples."
         if parent.get(record.cloud) is None:
             yield "The parent is in the other cloud, and will send a reply. Then run `fedbucket join REPLY --apply`."
+    if card.member.inbox is None:
+        yield "You have no inbox, so each step of a round waits for your timer."
     yield f"Decide on each study with `fedbucket approve {client}`."

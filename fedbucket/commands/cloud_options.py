@@ -38,6 +38,11 @@ PLACEMENT = (
         help="Azure: the object id of a further user or group with access to the blobs. Repeatable.",
     ),
 )
+LIBRARIES = click.option(
+    "--libraries",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Azure: libraries to package  [default: installed with pip]",
+)
 JOB = (
     click.option("--job", metavar="IMAGE", help="Cloud: train in a container job with this image; '' ends that."),
     click.option("--registry", metavar="ID", help="Azure: the resource id of that image's container registry."),
@@ -91,6 +96,8 @@ class CloudOptions:
         chosen = {"side": side, "consortium": consortium} | ({"cloud": self.cloud} if self.cloud else {})
         record = validate(Record, (existing.model_dump() if existing else {}) | chosen, str(root.folder))
         root.check_fits(record)
+        if self.libraries and record.cloud != "azure":
+            raise click.UsageError("--libraries applies only to Azure: Google Cloud installs them itself")
         return record
 
     def apply_root(self, root: Root, finishing: str) -> bool:

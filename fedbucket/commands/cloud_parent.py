@@ -40,6 +40,11 @@ def update_root(root: Root, cards: Mapping[str, dict[str, Any] | None], removed:
         else:
             root.write_card(client, card)
             click.echo(f"{client}: the next apply grants its permissions to the {describe_identity(card)}.")
+            if root.is_in_azure() and card["azure"] and card["inbox"] is None:
+                click.echo(
+                    f"If that is not your tenant, its application {card['azure']['audience']} gets them instead, and "
+                    "applying needs the Entra role Cloud Application Administrator."
+                )
 
 
 def export_cards(cards: Mapping[str, dict[str, Any]], out: Path) -> None:

@@ -7,10 +7,12 @@ from typing import Any
 
 import click
 
+from fedbucket.cloud.azure_pip import install_libraries
 from fedbucket.cloud.packaging import package
-from fedbucket.cloud.terraform_root import FOLDER, Root
+from fedbucket.cloud.requirements import parent_pin_file
+from fedbucket.cloud.terraform_root import FOLDER, Record, Root
 from fedbucket.cloud.terraform_variables import merge_variables
-from fedbucket.commands.cloud_options import PLACEMENT, TERRAFORM, CloudOptions, with_cloud_options
+from fedbucket.commands.cloud_options import LIBRARIES, PLACEMENT, TERRAFORM, CloudOptions, with_cloud_options
 from fedbucket.commands.terminal import FILE, is_interactive, plain_errors
 from fedbucket.consortium.membership import (
     create_consortium,
@@ -38,7 +40,7 @@ from fedbucket.operations.start import describe_learned_columns
 @click.option("--cloud-card", type=FILE, help="The parent's Terraform card, for members with cloud functions.")
 @click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="[default: CONSORTIUM.invitation.json]")
 @click.option("--yes", is_flag=True, help="Include a table's schema without asking.")
-@with_cloud_options(*PLACEMENT, *TERRAFORM)
+@with_cloud_options(*PLACEMENT, LIBRARIES, *TERRAFORM)
 def command(
     federation: Path | None,
     parent: str | None,
@@ -86,9 +88,7 @@ def _deploy(root: Root, name: str, deployment: CloudOptions, finishing: str) -> 
     if (record := deployment.choose_record(root, "parent", name)) is None:
         raise click.UsageError("give the parent bucket with --parent, or create one with --cloud")
     if not deployment.finish:
-        existing, placement = root.read_variables(), deployment.placement
-        root.write(record, merge_variables(record, existing, placement, name, os.urandom, root.may_hold_storage))
-        package(record.cloud, root.folder / "dist", [])
+        _write_root(root, record, deployment)
     if not deployment.apply_root(root, finishing):
         return None
     card, settings = root.read_outputs("card", "settings")
@@ -97,6 +97,20 @@ def _deploy(root: Root, name: str, deployment: CloudOptions, finishing: str) -> 
         file.write_bytes(settings.encode())
     click.echo(f"The parent bucket is {card['bucket']}.")
     return dict(card)
+
+
+def _write_root(root: Root, record: Record, deployment: CloudOptions) -> None:
+    """Write the parent's package, in Azure with its libraries, and then the root that deploys it."""
+    libraries = deployment.libraries
+    existing = root.read_variables()
+    name = record.consortium
+    variables = merge_variables(record, existing, deployment.placement, name, os.urandom, root.may_hold_storage)
+    if record.cloud == "azure":
+        variables["remote_build"] = False
+        if libraries is None:
+            libraries = install_libraries(root.folder / "libraries", parent_pin_file("azure"), click.echo)
+    package(record.cloud, root.folder / "dist", [], parent_libraries=libraries)
+    root.write(record, variables)
 
 
 def _read_draft(path: Path, yes: bool) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from fedbucket.client.private_state import open_state
 from fedbucket.cloud.terraform_root import FOLDER, Record, Root
 from fedbucket.commands import cloud_member
 from fedbucket.commands.brief import echo_lines
-from fedbucket.commands.cloud_options import JOB, PLACEMENT, TERRAFORM, CloudOptions, with_cloud_options
+from fedbucket.commands.cloud_options import JOB, LIBRARIES, PLACEMENT, TERRAFORM, CloudOptions, with_cloud_options
 from fedbucket.commands.table_options import PERSON, SAME_PERSONS, confirm_same_persons
 from fedbucket.commands.terminal import FILE, TASK, is_interactive, plain_errors
 from fedbucket.consortium import joining, table_drafts
@@ -32,7 +32,6 @@ from fedbucket.tables.file_section import place_headings
 from fedbucket.tables.progress import show_reading
 
 _PATH = click.Path(dir_okay=False, path_type=Path)
-_FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
 _POSITIVE = click.FloatRange(min=0, min_open=True)
 _USUAL_MIN_ROWS = 5
 
@@ -82,7 +81,7 @@ _USUAL_MIN_ROWS = 5
     click.option("--task", "tasks", type=TASK, multiple=True, help="Cloud: add a task module, or `table`. Repeatable."),
     click.option("--encoders", is_flag=True, help="Cloud: add the libraries for studies of images and text."),
     click.option("--requirements", type=FILE, help="Cloud: a requirements file for the tasks' other imports."),
-    click.option("--libraries", type=_FOLDER, help="Azure: libraries to package  [default: installed with pip]"),
+    LIBRARIES,
     *JOB,
     *TERRAFORM,
 )

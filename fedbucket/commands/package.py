@@ -26,6 +26,11 @@ from fedbucket.exchange.documents import sha256
     help="Azure client: the folder written by deploy/azure-libraries.sh.",
 )
 @click.option(
+    "--parent-libraries",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Azure parent: the folder written by deploy/azure-libraries.sh --parent.",
+)
+@click.option(
     "--requirements",
     type=FILE,
     help="Google Cloud client: a requirements file for the task's other imports.",
@@ -41,6 +46,7 @@ def command(
     tasks: tuple[Path, ...],
     tables: bool = False,
     encoders: bool = False,
+    parent_libraries: Path | None = None,
 ) -> None:
     """Build the cloud functions as deployable zips.
 
@@ -59,10 +65,15 @@ def command(
             "--requirements are for a client in Google Cloud: expected gcp, and a --task; for Azure hand them to "
             "deploy/azure-libraries.sh"
         )
+    if parent_libraries and cloud != "azure":
+        raise click.UsageError("--parent-libraries applies only to Azure: Google Cloud installs them itself")
+    parent = out / f"{cloud}-parent.zip"
     client = out / f"{cloud}-client.zip"
     with plain_errors():
         lost = bool(tasks or tables or encoders) and not libraries and is_zipfile(client) and unpacked(client)[1]
-        for written in package(cloud, out, tasks, libraries, requirements, tables, encoders):
+        parent_had_libraries = is_zipfile(parent) and unpacked(parent)[1]
+        zips = package(cloud, out, tasks, libraries, requirements, tables, encoders, parent_libraries=parent_libraries)
+        for written in zips:
             click.echo(f"{sha256(written.read_bytes())}  {written}")
     for declared in list_requirements(tasks) if cloud == "azure" else ():
         click.echo(f"Azure does not install {declared}: hand it to deploy/azure-libraries.sh.", err=True)
@@ -74,6 +85,8 @@ def command(
                 "Run deploy/azure-libraries.sh again.",
                 err=True,
             )
+    if parent_had_libraries and not parent_libraries:
+        click.echo(f"{parent} held libraries, and holds none now: add them again with --parent-libraries.", err=True)
     if lost:
         click.echo(f"{client} held libraries, and holds none now: add them again with --libraries.", err=True)
 

@@ -50,3 +50,11 @@ def test_the_package_holds_pytorch_libraries_without_their_symbol_tables(tmp_pat
     assert "Parquet" not in packaged(tmp_path, "--libraries", str(filled(folder, "pyarrow/__init__.py")))
     with pytest.raises(SettingsError, match="damaged"):
         strip_symbols(PLACE + "pyarrow/lib.so", content[:70])
+
+
+def test_the_parents_package_holds_its_libraries_and_their_loss_is_reported(tmp_path):
+    folder = filled(tmp_path / "libraries", "numpy/__init__.py")
+    packaged(tmp_path, "--parent-libraries", str(folder))
+    with ZipFile(tmp_path / "azure-parent.zip") as package:
+        assert PLACE + "numpy/__init__.py" in package.namelist()
+    assert "--parent-libraries" in packaged(tmp_path)

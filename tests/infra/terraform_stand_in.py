@@ -36,6 +36,11 @@ def compute_outputs(root):
         f'{each} = "{bucket}-{each.replace("_", "-")}"' for each in ("state", "inbox", "approvals", "masking_keys")
     ]
     inboxes = {parent: {"bucket": f"{bucket}-inbox"} | (trust(cloud, each) or {}) for parent, each in cards.items()}
+    tenant = os.environ.get("STAND_IN_TENANT", TENANT)
+    if tenant != TENANT:
+        own["azure"]["tenant"] = tenant
+        inboxes = dict.fromkeys(cards)
+        stores = [line for line in stores if not line.startswith("inbox")]
     return {
         "cards": {parent: own | {"client": name, "inbox": inbox} for parent, inbox in inboxes.items()},
         "settings": "\n".join([*stores, (root / "client.toml").read_text()]),

@@ -16,7 +16,7 @@ import pytest
 import emulation
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.studies.tasks import list_approvable_files
-from fedbucket.cloud.member_package import AZURE_PIP_OPTIONS
+from fedbucket.cloud.azure_pip import AZURE_PIP_OPTIONS
 from fedbucket.cloud.prerequisites import require_scheduler
 from fedbucket.cloud.terraform_cards import check_client_card
 from fedbucket.cloud.terraform_root import Root
@@ -41,6 +41,7 @@ pytestmark = [
 TERRAFORM = shutil.which("terraform")
 GCP = "--cloud gcp --project some-project --region europe-west1"
 AZURE = "--cloud azure --subscription 00000000-0000-4000-8000-000000000000 --region swedencentral"
+LIBRARIES = "--libraries ../../libraries"
 REGISTRY = (
     f"/subscriptions/{terraform_stand_in.UUID}/resourceGroups/g/providers/Microsoft.ContainerRegistry/registries/genoa"
 )
@@ -92,7 +93,7 @@ def parties(tmp_path_factory):
         assert "will send a reply" in join(parties, "genoa", f"{AZURE} {libraries} {AZURE_JOB} --auto-approve")
         parties.run("parent", f"admit {parties.card('lyon')} {parties.card('genoa')} --auto-approve")
         parties.run("genoa", f"join ../parent/genoa.reply.json {libraries} --auto-approve")
-        parties.run("azure-parent", f"invite --name renal {AZURE}")
+        parties.run("azure-parent", f"invite --name renal {AZURE} {LIBRARIES}")
         yield parties
 
 
@@ -250,7 +251,7 @@ def test_nothing_is_applied_with_an_old_azure_cli(parties, monkeypatch, version,
     monkeypatch.setenv("AZ_VERSION", version)
     party = f"cli-{version.replace('.', '-')}"
     make_bucket(f"az://{emulation.ACCOUNT}/{party}")
-    printed = parties.run(party, f"invite --name renal {AZURE} --auto-approve", status)
+    printed = parties.run(party, f"invite --name renal {AZURE} {LIBRARIES} --auto-approve", status)
     assert ("2.87 or later" in printed) == bool(status)
     assert (parties.root / party / "cloud/stand-in.state").exists() != bool(status)
 
@@ -276,7 +277,7 @@ def test_the_guides_rehearsal_ends_with_a_report(parties, cloud, tmp_path):
         if not typed.startswith("fedbucket "):
             continue
         command = typed.removeprefix("fedbucket ").replace("pilot.csv", str(samples / "basel.csv"))
-        if command.startswith("join") and cloud == "azure":
+        if command.startswith(("invite", "join")) and cloud == "azure":
             command += f" --libraries {parties.root.parent / 'libraries'}"
         if command.startswith("approve"):
             command += f" --yes --fingerprint {read_members(open_store(parent), 'rehearsal').fingerprint}"
@@ -291,8 +292,8 @@ def test_the_guides_rehearsal_ends_with_a_report(parties, cloud, tmp_path):
 
 def test_named_operators_and_whoever_applied_stay_operators(parties):
     first, second = (f"{digit * 8}-0000-4000-8000-000000000000" for digit in "ab")
-    parties.run("operators", f"invite --name renal {AZURE} --operator {first}")
-    parties.run("operators", f"invite --name renal --operator {second.upper()}")
+    parties.run("operators", f"invite --name renal {AZURE} {LIBRARIES} --operator {first}")
+    parties.run("operators", f"invite --name renal {LIBRARIES} --operator {second.upper()}")
     assert variables(parties, "operators")["operators"] == [first, second]
     assert variables(parties, "genoa")["operators"] == [terraform_stand_in.UUID]
 
@@ -421,3 +422,32 @@ def test_a_job_keeps_its_scratch_disk_until_it_is_removed(parties):
 def test_a_timer_region_that_may_lack_cloud_scheduler_gets_a_warning(parties, caplog, region, warns):
     parties.run(f"timer-{region}", f"invite --name renal {GCP} --region europe-north1 --timer-region {region}")
     assert ("not known to have Cloud Scheduler" in caplog.text) == warns
+
+
+def test_an_azure_parent_needs_no_remote_build(parties):
+    root = parties.root / "azure-parent/cloud"
+    with ZipFile(root / "dist/azure-parent.zip") as package:
+        assert ".python_packages/lib/site-packages/numpy.py" in package.namelist()
+    assert variables(parties, "azure-parent")["remote_build"] is False
+    assert (root / "modules/functions-azure/register.sh").is_file()
+
+
+def test_a_member_of_another_tenant_joins_without_an_inbox_or_a_reply(parties, monkeypatch):
+    account = f"az://{emulation.ACCOUNT}"
+    for name in ("hub", "turin-state", "turin-approvals", "turin-masking-keys", "turin-data"):
+        make_bucket(f"{account}/{name}")
+    open_store(f"{account}/turin-data").create("rows.csv", b"")
+    options = f"{AZURE} {LIBRARIES} --auto-approve"
+    parties.run("hub", f"invite --name renal {options}")
+    monkeypatch.setenv("STAND_IN_TENANT", "66666666-6666-4666-8666-666666666666")
+    member = f"--id turin --data {account}/turin-data/rows.csv --examples 100"
+    assert "You have no inbox" in parties.run("turin", f"join ../hub/renal.invitation.json {member} {options}")
+
+    printed = parties.run("hub", "admit ../turin/turin.card.json --auto-approve")
+    root = Root(parties.root / "hub/cloud")
+    assert root.read_card("turin")["azure"]["audience"] in printed
+    assert "reply" not in printed
+    assert read_members(open_store(f"{account}/hub"), "renal").members[0].inbox is None
+
+    parties.run("hub", "admit --remove turin --auto-approve")
+    assert root.read_outputs("cards") == [{}]

@@ -62,6 +62,12 @@ variable "package" {
   default     = "../../../dist/azure-parent.zip"
 }
 
+variable "remote_build" {
+  description = "Whether Azure installs the libraries, which may fail. Set it to false for a package from `fedbucket package azure --parent-libraries`."
+  type        = bool
+  default     = true
+}
+
 variable "consortiums" {
   description = "Names of the consortiums."
   type        = set(string)
@@ -136,6 +142,7 @@ module "parent" {
   resource_group_name = azurerm_resource_group.this.name
   location            = azurerm_resource_group.this.location
   package             = var.package
+  remote_build        = var.remote_build
   alert_emails        = var.alert_emails
   old_version_days    = var.old_version_days
   allow_destroy       = var.allow_destroy

@@ -92,6 +92,7 @@ module "parent" {
   resource_group_name = azurerm_resource_group.this.name
   location            = azurerm_resource_group.this.location
   package             = "${var.folder}/azure-parent.zip"
+  remote_build        = false
   allow_destroy       = true
   clients             = { hospital-a = merge(module.client.cards["consortium"], { federations = ["trial"] }) }
 }
@@ -121,4 +122,14 @@ output "data" {
 output "card" {
   description = "The card that the client sends to the parent."
   value       = module.client.cards["consortium"]
+}
+
+output "parent_settings" {
+  description = "The settings of the parent's functions, for `fedbucket doctor`."
+  value       = module.parent.settings
+}
+
+output "client_settings" {
+  description = "The settings of the client's functions, for `fedbucket doctor`."
+  value       = module.client.settings
 }

@@ -104,3 +104,13 @@ output "card" {
   description = "The card that the client sends to the parent."
   value       = module.client.cards["consortium"]
 }
+
+output "parent_settings" {
+  description = "The settings of the parent's functions, for `fedbucket doctor`."
+  value       = module.parent.settings
+}
+
+output "client_settings" {
+  description = "The settings of the client's functions, for `fedbucket doctor`."
+  value       = module.client.settings
+}

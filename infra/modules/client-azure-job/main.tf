@@ -103,12 +103,20 @@ resource "azapi_resource" "job" {
     }
   }
 
-  depends_on = [azurerm_role_assignment.pull]
+  depends_on = [azurerm_role_assignment.pull, azurerm_role_assignment.pull_abac]
 }
 
 resource "azurerm_role_assignment" "pull" {
   scope                = var.registry.id
   role_definition_name = "AcrPull"
+  principal_id         = var.identity.principal_id
+  principal_type       = "ServicePrincipal"
+}
+
+# A registry in ABAC mode ignores AcrPull. With both roles, the job also survives a change of the mode.
+resource "azurerm_role_assignment" "pull_abac" {
+  scope                = var.registry.id
+  role_definition_name = "Container Registry Repository Reader"
   principal_id         = var.identity.principal_id
   principal_type       = "ServicePrincipal"
 }

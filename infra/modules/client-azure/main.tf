@@ -1,7 +1,7 @@
 # A client on Azure: private state that no other party can access, an optional inbox, and the functions that train.
 
 locals {
-  containers  = concat(["state"], var.inbox ? ["inbox"] : [], local.is_member ? ["approvals"] : [])
+  containers  = concat(["state"], local.has_inbox ? ["inbox"] : [], local.is_member ? ["approvals"] : [])
   job         = "${var.name}-job"
   consortiums = toset(flatten([for each in var.parents : tolist(each.consortiums)]))
   enabled_alerts = merge(
@@ -23,12 +23,22 @@ module "contract" {
   federations   = toset(flatten([for each in var.parents : tolist(each.federations)]))
   container     = "inbox"
   staged_blocks = var.staged_blocks
-  identities = [for each in var.parents : {
+  identities    = concat(local.google_identities, local.tenant_identities)
+}
+
+locals {
+  google_identities = [for each in var.parents : {
     trust    = "azure-to-gcp"
     bucket   = each.bucket
     provider = each.access.provider
     resource = module.functions.audience
   } if each.gcp != null && each.access != null]
+  tenant_identities = [for name, each in local.foreign_parents : {
+    trust  = "azure-to-azure"
+    bucket = each.bucket
+    tenant = each.azure.tenant
+    client = azuread_application.member[name].client_id
+  }]
 }
 
 module "storage" {
@@ -76,7 +86,7 @@ resource "azurerm_role_assignment" "state" {
 
 resource "azurerm_role_assignment" "read" {
   for_each = merge(
-    var.inbox ? { inbox = module.storage.container_ids["inbox"] } : {},
+    local.has_inbox ? { inbox = module.storage.container_ids["inbox"] } : {},
     local.is_member ? { approvals = module.storage.container_ids["approvals"] } : {},
     var.data_container_id == null ? {} : { data = var.data_container_id },
   )
@@ -101,7 +111,7 @@ locals {
   }
   settings = join("\n", concat(
     ["state = ${jsonencode(module.storage.urls["state"])}", "time_limit = \"${var.time_limit_seconds}s\""],
-    var.inbox ? ["inbox = ${jsonencode(module.storage.urls["inbox"])}"] : [],
+    local.has_inbox ? ["inbox = ${jsonencode(module.storage.urls["inbox"])}"] : [],
     local.member_settings,
     [var.client_toml, module.contract.identities_toml],
   ))
@@ -122,7 +132,7 @@ module "job" {
   }
   settings     = local.settings
   secrets      = local.secrets
-  queue        = var.inbox ? module.functions.queue : null
+  queue        = local.has_inbox ? module.functions.queue : null
   workspace_id = module.functions.workspace_id
   profile      = var.job.profile
   hours        = var.job.hours
@@ -147,7 +157,7 @@ module "functions" {
     principal_id = azurerm_user_assigned_identity.this.principal_id
   }
   asserts_to_google  = anytrue([for each in var.parents : each.gcp != null])
-  watch              = var.inbox ? merge(module.contract.event_filters.client, { account_id = module.storage.id }) : null
+  watch              = local.has_inbox ? merge(module.contract.event_filters.client, { account_id = module.storage.id }) : null
   system_topic       = var.system_topic
   schedule           = var.schedule
   job                = var.job == null ? null : local.job

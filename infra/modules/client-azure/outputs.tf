@@ -5,9 +5,9 @@ output "cards" {
     azure = {
       tenant    = data.azurerm_client_config.this.tenant_id
       principal = azurerm_user_assigned_identity.this.principal_id
-      audience  = module.functions.audience
+      audience  = contains(keys(local.foreign_parents), name) ? "api://${azuread_application.member[name].client_id}" : module.functions.audience
     }
-    inbox = !var.inbox ? null : {
+    inbox = !contains(keys(local.inbox_writers), name) ? null : {
       bucket   = module.storage.urls["inbox"]
       tenant   = each.gcp == null ? null : module.trust[name].tenant
       client   = each.gcp == null ? null : module.trust[name].client

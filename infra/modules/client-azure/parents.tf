@@ -22,18 +22,11 @@ module "parent_contract" {
 }
 
 resource "azurerm_role_assignment" "parent" {
-  for_each           = { for name, each in var.parents : name => each if var.inbox }
+  for_each           = local.inbox_writers
   scope              = module.storage.container_ids["inbox"]
   role_definition_id = azurerm_role_definition.create.role_definition_resource_id
   principal_id       = each.value.gcp != null ? module.trust[each.key].principal_id : each.value.azure.principal
   principal_type     = "ServicePrincipal"
   condition_version  = "2.0"
   condition          = module.parent_contract[each.key].abac_conditions.inbox
-
-  lifecycle {
-    precondition {
-      condition     = each.value.azure == null || try(each.value.azure.tenant, "") == data.azurerm_client_config.this.tenant_id
-      error_message = "The parent ${each.key} is in another Entra tenant: Azure grants roles to managed identities of its own tenant only. Leave out the inbox, or take part with a parent in GCP."
-    }
-  }
 }

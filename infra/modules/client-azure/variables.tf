@@ -93,7 +93,7 @@ variable "secrets" {
 }
 
 variable "inbox" {
-  description = "Whether there is a container for tickets, in which the parent may create and read under inbox/. Without it the parent has no permission here, and the timer polls for new models. A federation that started with an inbox needs it to its end."
+  description = "Whether there is a container for tickets, in which the parent may create and read under inbox/. Without it the parent has no permission here, and the timer polls for new models. A federation that started with an inbox needs it to its end. A parent in another Entra tenant never gets one."
   type        = bool
   default     = true
 }

@@ -51,7 +51,7 @@ variable "staged_blocks" {
 }
 
 variable "identities" {
-  description = "Buckets in the other cloud, each with the trust that gives the functions access: the `[[identity]]` tables of their settings."
+  description = "Buckets in another cloud or tenant, each with the trust that gives the functions access: the `[[identity]]` tables of their settings."
   type = list(object({
     trust    = string
     bucket   = string
@@ -63,9 +63,9 @@ variable "identities" {
   default = []
   validation {
     condition = alltrue([for each in var.identities :
-      each.trust == "gcp-to-azure" ? each.tenant != null && each.client != null && startswith(each.bucket, "az://") :
+      contains(["gcp-to-azure", "azure-to-azure"], each.trust) ? each.tenant != null && each.client != null && startswith(each.bucket, "az://") :
       each.trust == "azure-to-gcp" ? each.provider != null && each.resource != null && startswith(each.bucket, "gs://") : false
     ])
-    error_message = "An identity is \"gcp-to-azure\" with an az:// bucket, tenant and client, or \"azure-to-gcp\" with a gs:// bucket, provider and resource."
+    error_message = "An identity is \"gcp-to-azure\" or \"azure-to-azure\" with an az:// bucket, tenant and client, or \"azure-to-gcp\" with a gs:// bucket, provider and resource."
   }
 }

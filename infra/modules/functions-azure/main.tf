@@ -141,3 +141,15 @@ resource "terraform_data" "published" {
 
   depends_on = [azapi_update_resource.passwords, time_sleep.host_roles]
 }
+
+# Publishing can succeed without registering a function. After a failure here, the next apply checks again.
+resource "terraform_data" "registered" {
+  count            = var.job == null ? 1 : 0
+  triggers_replace = [terraform_data.published.id]
+
+  provisioner "local-exec" {
+    command     = "sh register.sh"
+    working_dir = path.module
+    environment = { APP_ID = azapi_resource.app.id }
+  }
+}

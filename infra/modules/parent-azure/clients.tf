@@ -21,19 +21,19 @@ module "client_contract" {
   staged_blocks = var.staged_blocks
 }
 
+locals {
+  client_principals = merge(
+    { for id, each in var.clients : id => each.gcp != null ? module.trust[id].principal_id : each.azure.principal },
+    { for id, each in azuread_service_principal.client : id => each.object_id },
+  )
+}
+
 resource "azurerm_role_assignment" "client" {
   for_each           = var.clients
   scope              = module.storage.container_ids[local.container]
   role_definition_id = azurerm_role_definition.create.role_definition_resource_id
-  principal_id       = each.value.gcp != null ? module.trust[each.key].principal_id : each.value.azure.principal
+  principal_id       = local.client_principals[each.key]
   principal_type     = "ServicePrincipal"
   condition_version  = "2.0"
   condition          = module.client_contract[each.key].abac_conditions.updates
-
-  lifecycle {
-    precondition {
-      condition     = each.value.azure == null || try(each.value.azure.tenant, "") == data.azurerm_client_config.this.tenant_id
-      error_message = "${each.key} is in another Entra tenant: Azure grants roles to managed identities of its own tenant only. A parent in GCP takes clients of any tenant."
-    }
-  }
 }

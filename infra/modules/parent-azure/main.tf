@@ -82,6 +82,7 @@ module "functions" {
   subnet_id            = var.subnet_id
   access_logs          = var.access_logs
   package              = var.package
+  remote_build         = var.remote_build
   identity = {
     id           = azurerm_user_assigned_identity.this.id
     client_id    = azurerm_user_assigned_identity.this.client_id

@@ -22,6 +22,12 @@ variable "package" {
   type        = string
 }
 
+variable "remote_build" {
+  description = "Whether Azure installs the libraries, which may fail. Set it to false for a package from `fedbucket package azure --parent-libraries`."
+  type        = bool
+  default     = true
+}
+
 variable "clients" {
   description = "The clients, by their id on the roster: the card that each of them sent (`gcp` or `azure`, and `inbox` if it has one), and the `consortiums` and stand-alone `federations` that it takes part in. Public identifiers only."
   type = map(object({

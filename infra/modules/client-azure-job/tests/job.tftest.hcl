@@ -130,3 +130,15 @@ run "no_time_at_all_is_refused" {
   }
   expect_failures = [var.hours]
 }
+
+run "the_job_pulls_from_a_registry_in_abac_mode" {
+  command = plan
+  assert {
+    condition     = azurerm_role_assignment.pull_abac.role_definition_name == "Container Registry Repository Reader"
+    error_message = "Expected the role that this mode honours."
+  }
+  assert {
+    condition     = azurerm_role_assignment.pull_abac.scope == var.registry.id && azurerm_role_assignment.pull_abac.principal_id == var.identity.principal_id
+    error_message = "Expected the job's identity on its registry."
+  }
+}

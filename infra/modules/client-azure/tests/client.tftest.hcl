@@ -14,7 +14,7 @@ mock_provider "azuread" {
 mock_provider "azurerm" {
   override_during = plan
   mock_data "azurerm_client_config" {
-    defaults = { tenant_id = "11111111-1111-4111-8111-111111111111", subscription_id = "00000000-0000-4000-8000-000000000000" }
+    defaults = { object_id = "77777777-7777-4777-8777-777777777777", tenant_id = "11111111-1111-4111-8111-111111111111", subscription_id = "00000000-0000-4000-8000-000000000000" }
   }
   mock_resource "azurerm_storage_account" {
     defaults = { id = "/subscriptions/00000000-0000-4000-8000-000000000000/resourceGroups/g/providers/Microsoft.Storage/storageAccounts/own" }
@@ -199,12 +199,65 @@ run "without_an_inbox_no_parent_has_any_right_here" {
   }
 }
 
-run "a_parent_in_another_tenant_is_refused_with_the_reason" {
+run "a_parent_in_another_tenant_is_reached_as_an_application" {
   command = plan
   variables {
-    parents = { ministry = { federations = ["census"], bucket = "az://ministry/parent", azure = { tenant = "66666666-6666-4666-8666-666666666666", principal = "55555555-5555-4555-8555-555555555555", audience = "api://x" } } }
+    parents = { ministry = { consortiums = ["census"], bucket = "az://ministry/parent", azure = { tenant = "66666666-6666-4666-8666-666666666666", principal = "55555555-5555-4555-8555-555555555555", audience = "api://x" } } }
   }
-  expect_failures = [azurerm_role_assignment.parent]
+  assert {
+    condition     = azuread_application.member["ministry"].sign_in_audience == "AzureADMultipleOrgs"
+    error_message = "Expected a multi-tenant application."
+  }
+  assert {
+    condition     = azuread_application_federated_identity_credential.member["ministry"].issuer == "https://login.microsoftonline.com/11111111-1111-4111-8111-111111111111/v2.0"
+    error_message = "Expected the client's own tenant as the issuer."
+  }
+  assert {
+    condition     = azuread_application_federated_identity_credential.member["ministry"].subject == "22222222-2222-4222-8222-222222222222"
+    error_message = "Expected the managed identity's object id."
+  }
+  assert {
+    condition     = one(azuread_application_federated_identity_credential.member["ministry"].audiences) == "api://AzureADTokenExchange"
+    error_message = "Expected the audience that the functions request."
+  }
+  assert {
+    condition     = output.cards["ministry"].azure.audience == "api://99999999-9999-4999-8999-999999999999"
+    error_message = "Expected the application on the card."
+  }
+  assert {
+    condition     = strcontains(output.settings, "bucket = \"az://ministry/parent\"\nclient = \"99999999-9999-4999-8999-999999999999\"\ntenant = \"66666666-6666-4666-8666-666666666666\"\ntrust = \"azure-to-azure\"")
+    error_message = "Expected an identity in the parent's tenant."
+  }
+  assert {
+    condition     = output.cards["ministry"].inbox == null && length(azurerm_role_assignment.parent) == 0 && !strcontains(output.settings, "inbox")
+    error_message = "Expected no inbox."
+  }
+}
+
+run "a_parent_in_another_tenant_leaves_the_inbox_to_the_others" {
+  command = plan
+  variables {
+    parents = {
+      ministry   = { consortiums = ["census"], bucket = "az://ministry/parent", azure = { tenant = "66666666-6666-4666-8666-666666666666", principal = "55555555-5555-4555-8555-555555555555", audience = "api://x" } }
+      consortium = { federations = ["readmission"], bucket = "gs://parent", gcp = { service_account = "a@b.iam.gserviceaccount.com", unique_id = "104321098765432109876" }, access = { provider = "//iam.googleapis.com/x" } }
+    }
+  }
+  assert {
+    condition     = keys(azurerm_role_assignment.parent) == ["consortium"] && output.cards["consortium"].inbox != null && output.cards["ministry"].inbox == null
+    error_message = "Expected an inbox for one parent."
+  }
+  assert {
+    condition     = strcontains(output.settings, "azure-to-gcp") && strcontains(output.settings, "azure-to-azure")
+    error_message = "Expected both identities."
+  }
+}
+
+run "other_parents_need_no_application" {
+  command = plan
+  assert {
+    condition     = length(azuread_application.member) == 0
+    error_message = "Expected no new resource in an existing deployment."
+  }
 }
 
 run "a_name_with_a_hyphen_is_refused" {

@@ -564,3 +564,22 @@ run "the_app_joins_a_subnet" {
     error_message = "Expected VNet integration."
   }
 }
+
+run "publishing_is_followed_by_a_check" {
+  command = plan
+  assert {
+    condition     = length(terraform_data.registered) == 1
+    error_message = "Expected a check that the functions are registered."
+  }
+}
+
+run "disabled_functions_need_no_check" {
+  command = plan
+  variables {
+    job = "clinicb-job"
+  }
+  assert {
+    condition     = length(terraform_data.registered) == 0
+    error_message = "Expected none with a job."
+  }
+}

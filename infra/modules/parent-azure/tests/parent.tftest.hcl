@@ -6,6 +6,9 @@ mock_provider "azapi" {
 
 mock_provider "azuread" {
   override_during = plan
+  mock_resource "azuread_service_principal" {
+    defaults = { object_id = "88888888-8888-4888-8888-888888888888", application_tenant_id = "66666666-6666-4666-8666-666666666666" }
+  }
 }
 
 mock_provider "azurerm" {
@@ -165,12 +168,81 @@ run "the_cards_hold_public_identifiers" {
   }
 }
 
-run "a_client_in_another_tenant_is_refused_with_the_reason" {
+run "a_client_in_another_tenant_gets_its_role_through_its_application" {
   command = plan
   variables {
-    clients = { clinic-b = { federations = ["readmission"], azure = { tenant = "66666666-6666-4666-8666-666666666666", principal = "55555555-5555-4555-8555-555555555555", audience = "api://x" } } }
+    clients = { clinic-b = { consortiums = ["cardio"], azure = { tenant = "66666666-6666-4666-8666-666666666666", principal = "55555555-5555-4555-8555-555555555555", audience = "api://77777777-7777-4777-8777-777777777777" } } }
   }
-  expect_failures = [azurerm_role_assignment.client]
+  assert {
+    condition     = azuread_service_principal.client["clinic-b"].client_id == "77777777-7777-4777-8777-777777777777"
+    error_message = "Expected the card's application."
+  }
+  assert {
+    condition     = azurerm_role_assignment.client["clinic-b"].principal_id == "88888888-8888-4888-8888-888888888888"
+    error_message = "Expected its service principal, not the managed identity."
+  }
+  assert {
+    condition     = strcontains(azurerm_role_assignment.client["clinic-b"].condition, "cardio/updates/clinic-b/")
+    error_message = "Expected the client's own prefix."
+  }
+  assert {
+    condition     = output.cards["clinic-b"].access == null
+    error_message = "Expected no need for a reply."
+  }
+}
+
+run "a_removed_client_has_no_principal_and_no_role" {
+  command = plan
+  variables {
+    clients = {}
+  }
+  assert {
+    condition     = length(azuread_service_principal.client) + length(azurerm_role_assignment.client) == 0
+    error_message = "Expected no access."
+  }
+}
+
+run "other_clients_need_no_service_principal" {
+  command = plan
+  assert {
+    condition     = length(azuread_service_principal.client) == 0
+    error_message = "Expected no new resource in an existing deployment."
+  }
+}
+
+run "another_tenant_without_an_application_is_refused" {
+  command = plan
+  variables {
+    clients = { clinic-b = { consortiums = ["cardio"], azure = { tenant = "66666666-6666-4666-8666-666666666666", principal = "55555555-5555-4555-8555-555555555555", audience = null } } }
+  }
+  expect_failures = [azuread_service_principal.client]
+}
+
+run "an_inbox_in_another_tenant_is_refused" {
+  command = plan
+  variables {
+    clients = { clinic-b = { consortiums = ["cardio"], inbox = { bucket = "az://clinicb/inbox" }, azure = { tenant = "66666666-6666-4666-8666-666666666666", principal = "55555555-5555-4555-8555-555555555555", audience = "api://77777777-7777-4777-8777-777777777777" } } }
+  }
+  expect_failures = [azuread_service_principal.client]
+}
+
+run "an_application_of_a_third_tenant_is_refused" {
+  command = plan
+  variables {
+    clients = { clinic-b = { consortiums = ["cardio"], azure = { tenant = "77777777-7777-4777-8777-777777777777", principal = "55555555-5555-4555-8555-555555555555", audience = "api://77777777-7777-4777-8777-777777777777" } } }
+  }
+  expect_failures = [azuread_service_principal.client]
+}
+
+run "a_package_with_libraries_needs_no_remote_build" {
+  command = plan
+  variables {
+    remote_build = false
+  }
+  assert {
+    condition     = !module.functions.remote_build
+    error_message = "Expected no build."
+  }
 }
 
 run "a_name_with_a_hyphen_is_refused" {

@@ -1,0 +1,49 @@
+"""The check after publishing in Azure, with a stand-in for `az`."""
+
+import os
+import subprocess
+
+import pytest
+
+from tests.infra.terraform import INFRA
+
+AZ = """#!/bin/sh
+case $* in
+  *post*/host/default/sync*) echo >>syncs; [ -z "$REFUSAL" ] || { echo "$REFUSAL" >&2; exit 1; } ;;
+  */functions*) if [ "$(wc -l <syncs)" -lt 3 ]; then echo app/WarmUp; else printf 'app/%s\\n' $FUNCTIONS; fi ;;
+  */host/status*) echo "No module named numpy" ;;
+esac
+"""
+
+
+def register(folder, functions="on_object on_timer", refusal=""):
+    """Return the finished script, and how often it synchronised."""
+    for name, text in {"az": AZ, "sleep": "#!/bin/sh\n"}.items():
+        (folder / name).write_text(text)
+        (folder / name).chmod(0o755)
+    environment = {"PATH": f"{folder}:{os.defpath}", "APP_ID": "/sites/app", "FUNCTIONS": functions, "REFUSAL": refusal}
+    command = ["sh", INFRA / "modules/functions-azure/register.sh"]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    return done, len((folder / "syncs").read_text())
+
+
+def test_triggers_are_synchronised_until_both_functions_are_listed(tmp_path):
+    done, syncs = register(tmp_path)
+    assert done.returncode == 0
+    assert syncs == 3
+
+
+@pytest.mark.parametrize(("listed", "missing"), [("on_object", "on_timer"), ("on_timer", "on_object")])
+def test_a_missing_function_fails_with_the_hosts_error(tmp_path, listed, missing):
+    done, _ = register(tmp_path, listed)
+    assert done.returncode == 1
+    assert f"lacks {missing}" in done.stderr
+    assert "No module named numpy" in done.stderr
+
+
+@pytest.mark.parametrize(("refusal", "attempts"), [("ServiceUnavailable", 20), ("AuthorizationFailed", 1)])
+def test_a_refused_synchronisation_fails_although_functions_are_listed(tmp_path, refusal, attempts):
+    done, syncs = register(tmp_path, refusal=refusal)
+    assert done.returncode == 1
+    assert refusal in done.stderr
+    assert syncs == attempts
