@@ -1,10 +1,15 @@
-# shellcheck shell=sh disable=SC2154
+# shellcheck shell=sh disable=SC2154,SC2034
 # The steps that try-it.sh and try-it-azure.sh share. A script sets `cloud`, `account` (its project or subscription) and
 # `example` (its Terraform) and `default_region`, and later `parent` (the bucket's URL) and `logs` (the command that shows the functions' logs).
+# For the report, it defines `print_cli_version` and `read_function_errors`.
 
 script="deploy/${0##*/}"
 work="$PWD/runs/try-it-$account"                 # all that a trial keeps on this machine: packages, settings, Terraform's state
 torch_index=https://download.pytorch.org/whl/cpu # PyTorch's builds for CPUs: those on PyPI bring some GB of CUDA
+
+# The steps set these, and the report reads them.
+parent='' region='' suffix='' organisation='' has_applied=''
+. deploy/report.sh
 
 say() { printf '\n[%s] %s\n' "$(date +%H:%M)" "$*"; }
 
@@ -49,12 +54,10 @@ prepare() {
   echo "$region" >"$work/region"
   suffix=$(cat "$work/suffix")
   export PATH="$work/venv/bin:$PATH" TF_DATA_DIR="$work/terraform" TF_VAR_folder="$work" TF_VAR_suffix="$suffix"
-  trap 'exit 130' INT TERM
-  trap left EXIT
 }
 
-left() {
-  [ $? = 0 ] || printf '\nStopped. What was made so far is still there, and may cost a little.
+explain_leftovers() {
+  printf '\nStopped. What was made so far is still there, and may cost a little.
   to go on:         %s %s
   to remove it all: %s %s destroy\n' "$script" "$account" "$script" "$account" >&2
 }
@@ -78,13 +81,17 @@ package() {
 
 apply() {
   terraform -chdir="$example" init -input=false -backend-config="path=$work/terraform.tfstate"
+  has_applied=yes
   again apply_once
 }
 
 # A refused login or region is not retried: waiting does not help. Azure gives both the same error code.
 apply_once() {
-  terraform -chdir="$example" apply -input=false -auto-approve 2>"$work/errors" && return
+  terraform -chdir="$example" apply -input=false -auto-approve -no-color 2>"$work/errors" && return
   cat "$work/errors" >&2
+  stop_if_sharing_is_restricted
+  ! grep -q 'register\.sh' "$work/errors" ||
+    stop "Azure has not registered the functions, for the reason above. Fix it, and type the same command again."
   ! grep -qiE '\bMFA|multi-?factor' "$work/errors" ||
     stop "Azure requires a login with multi-factor authentication (MFA).
 Run az logout, then az login with your second factor, and type the same command again."
@@ -97,6 +104,21 @@ Remove the trial, then start it in another region: $script $account REGION"
     stop "The region $region has no availability zones, which the storage needs.
 Remove the trial, then start it in another region: $script $account REGION"
   return 1
+}
+
+# Terraform wraps its messages, so the lines are joined first.
+stop_if_sharing_is_restricted() {
+  ! tr -cs 'A-Za-z' ' ' <"$work/errors" | grep -qE 'allowedPolicyMember|permitted (customer|organization)' ||
+    stop "Your organisation's policy of domain-restricted sharing refused a role, and waiting does not help.
+Ask its administrator to exempt $account from iam.allowedPolicyMemberDomains or iam.managed.allowedPolicyMembers,
+and type the same command again."
+}
+
+deploy() {
+  say "Making buckets, rights and functions: 15 minutes, more in a new account."
+  apply
+  parent=$(output -raw parent)
+  data=$(output -raw data)
 }
 
 output() { terraform -chdir="$example" output "$@"; }
@@ -129,18 +151,33 @@ begin() {
   again fedbucket start "$settings" --parent "$parent" --task "$work/made-up/task.py"
 }
 
-finish() {
+train() {
   say "Three rounds: 5 minutes. Where an event is lost, the timers go on within ten."
   for minute in $(seq 40); do
     said=$(fedbucket status --parent "$parent") || stop "$said"
     say "$said"
     case $said in *" after "*) break ;; esac
-    [ "$minute" -lt 40 ] || stop "The federation does not end. The functions' logs say why: $logs"
+    [ "$minute" -lt 40 ] || stop "$said
+The federation does not end. The functions' logs say why: $logs"
     sleep 60
   done
-  fedbucket verify --parent "$parent"
-  fedbucket report --parent "$parent" --out "$work/report.html"
-  say "Done. The report is $work/report.html
+}
+
+verify() {
+  verdict=$(fedbucket verify --parent "$parent") || stop "$verdict"
+  echo "$verdict"
+}
+
+# run_study DATA: the steps after the first apply.
+run_study() {
+  step "agree to the study" agree "$1"
+  say "Telling the client's functions what it agrees to: 5 minutes."
+  step "deploy the agreement" apply
+  step "start the study" begin
+  step "train three rounds" train
+  step "verify the models" verify
+  step "write the study's page" fedbucket report --parent "$parent" --out "$work/report.html"
+  say "Done. The study's page is $work/report.html
   to remove it all: $script $account destroy"
 }
 

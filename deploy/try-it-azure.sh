@@ -1,7 +1,7 @@
 #!/bin/sh
 # Try fedbucket in one Azure subscription: a parent and one client with made-up data, who train a model in three rounds.
 #
-#     deploy/try-it-azure.sh SUBSCRIPTION [REGION]   takes half an hour, nearly all of it waiting; default: swedencentral
+#     deploy/try-it-azure.sh SUBSCRIPTION [REGION]   takes 40 minutes, nearly all of it waiting; default: swedencentral
 #     deploy/try-it-azure.sh SUBSCRIPTION destroy    removes all of it
 set -eu
 cd "$(dirname "$0")/.."
@@ -17,6 +17,9 @@ check() {
     stop "You are not logged in, or your login has expired. Type: az login"
   az account show --subscription "$account" --output none 2>/dev/null ||
     stop "You see no subscription $account. This lists those that you see: az account list --output table"
+  organisation=$(az account show --subscription "$account" --query name --output tsv)
+  ARM_SUBSCRIPTION_ID=$(az account show --subscription "$account" --query id --output tsv)
+  export ARM_SUBSCRIPTION_ID TF_VAR_subscription_id="$ARM_SUBSCRIPTION_ID"
 }
 
 # Before 2.87, publishing repeats its health check for ever, because the app denies all requests.
@@ -31,30 +34,40 @@ upload() {
     --file "$work/made-up/data/hospital-a.csv" --overwrite --output none
 }
 
-check
-ARM_SUBSCRIPTION_ID=$(az account show --subscription "$account" --query id --output tsv)
-export ARM_SUBSCRIPTION_ID TF_VAR_subscription_id="$ARM_SUBSCRIPTION_ID"
+fetch_libraries() {
+  say "Fetching PyTorch and the rest for the packages: 5 minutes."
+  deploy/azure-libraries.sh "$work/libraries"
+  deploy/azure-libraries.sh --parent "$work/parent-libraries"
+}
+
+print_cli_version() { echo "Azure CLI $(az version --query '"azure-cli"' --output tsv)"; }
+
+# Through the management API, because the CLI's own command for queries needs an extension.
+read_function_errors() {
+  workspaces="/subscriptions/$ARM_SUBSCRIPTION_ID/resourceGroups/fedbucket-try-it-$suffix/providers/Microsoft.OperationalInsights/workspaces"
+  errors="union (AppTraces | where SeverityLevel >= 3), (AppExceptions | extend Message = strcat(OuterMessage, ' ', InnermostMessage))"
+  query="$errors | where TimeGenerated > ago(2h) | top 10 by TimeGenerated | project TimeGenerated, AppRoleName, Message"
+  for side in parent client; do
+    az rest --method post --url "$workspaces/$side$suffix/api/query?api-version=2020-08-01" --body "{\"query\": \"$query\"}" \
+      --query 'tables[0].rows || Tables[0].Rows' --output tsv || echo "Reading the logs failed for the $side."
+  done
+}
+
+start_report
+step "check tools and login" check
 if [ "${2:-}" = destroy ]; then
-  destroy
+  step destroy destroy
   say "Nothing stays but the services that were turned on."
   exit
 fi
-check_version
-choose_region "${2:-}"
-prepare
+step "check the Azure CLI" check_version
+step "choose the region" choose_region "${2:-}"
+step "prepare the folder" prepare
 logs="Application Insights client$suffix in the portal, table traces"
-install
-say "Fetching PyTorch and the rest for the client's package: 5 minutes."
-deploy/azure-libraries.sh "$work/libraries"
-package --libraries "$work/libraries"
-say "Making buckets, rights and functions: 15 minutes."
-apply
-parent=$(output -raw parent)
-data=$(output -raw data)
+step "install fedbucket" install
+step "fetch the libraries" fetch_libraries
+step "build the packages" package --libraries "$work/libraries" --parent-libraries "$work/parent-libraries"
+step deploy deploy
 say "Uploading the made-up data."
-again upload "$data"
-agree "az://$data/data/hospital-a.csv"
-say "Telling the client's functions what it agrees to: 5 minutes."
-apply
-begin
-finish
+step "upload the data" again upload "$data"
+run_study "az://$data/data/hospital-a.csv"

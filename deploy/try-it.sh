@@ -1,7 +1,7 @@
 #!/bin/sh
 # Try fedbucket in one Google Cloud project: a parent and one client with made-up data, who train a model in three rounds.
 #
-#     deploy/try-it.sh PROJECT [REGION]   takes half an hour, nearly all of it waiting; default: europe-west1
+#     deploy/try-it.sh PROJECT [REGION]   takes 40 minutes, nearly all of it waiting; default: europe-west1
 #     deploy/try-it.sh PROJECT destroy    removes all of it
 set -eu
 cd "$(dirname "$0")/.."
@@ -15,6 +15,8 @@ check() {
   need gcloud terraform python3
   { gcloud auth print-access-token && gcloud auth application-default print-access-token; } >/dev/null 2>&1 ||
     stop "You are not logged in, or your login has expired. Type: gcloud auth login --update-adc"
+  me=$(gcloud config get-value account 2>/dev/null)
+  organisation=${me#*@}
   gcloud projects describe "$account" >/dev/null 2>&1 ||
     stop "You see no project of the id $account. This lists those that you see: gcloud projects list"
   [ "$(gcloud billing projects describe "$account" --format 'value(billingEnabled)')" != False ] ||
@@ -27,9 +29,11 @@ allow() {
   # Google creates Pub/Sub's service agent lazily, and Terraform cannot grant a role to an account that does not exist.
   gcloud beta services identity create --service pubsub.googleapis.com --project "$account" ||
     stop "Could not create Pub/Sub's service agent. If gcloud lacks its beta commands, install its component beta and rerun."
-  me=$(gcloud config get-value account)
   case $me in *.gserviceaccount.com) me="serviceAccount:$me" ;; *) me="user:$me" ;; esac
-  gcloud projects add-iam-policy-binding "$account" --member "$me" --role roles/storage.admin --condition None >/dev/null
+  gcloud projects add-iam-policy-binding "$account" --member "$me" --role roles/storage.admin --condition None >/dev/null 2>"$work/errors" && return
+  cat "$work/errors" >&2
+  stop_if_sharing_is_restricted
+  return 1
 }
 
 check_scheduler() {
@@ -41,25 +45,28 @@ check_scheduler() {
     stop "$timer_region has no Cloud Scheduler. Give the timer another region: TF_VAR_timer_region=$default_region $script $account $region"
 }
 
+print_cli_version() { gcloud version; }
+
+read_function_errors() {
+  filter="resource.type=cloud_run_revision AND resource.labels.service_name:\"$suffix\" AND severity>=ERROR"
+  gcloud logging read "$filter" --project "$account" --freshness 2h --limit 20 \
+    --format 'value(timestamp,resource.labels.service_name,httpRequest.status,jsonPayload.message,textPayload,protoPayload.status.message)'
+}
+
 export CLOUDSDK_CORE_DISABLE_PROMPTS=1 GOOGLE_CLOUD_QUOTA_PROJECT="$account" TF_VAR_project_id="$account"
-check
+start_report
+step "check tools and login" check
 if [ "${2:-}" = destroy ]; then
-  destroy
+  step destroy destroy
   say "What stays: the services that were turned on, your role Storage Admin, and Google's own bucket gcf-v2-sources-…"
   exit
 fi
-choose_region "${2:-}"
-check_scheduler
-prepare
+step "choose the region" choose_region "${2:-}"
+step "check Cloud Scheduler" check_scheduler
+step "prepare the folder" prepare
 logs="gcloud functions logs read client-$suffix-on-object --gen2 --region $region --project $account"
-install
-package
-allow
-say "Making buckets, rights and functions: 15 minutes, more in a new project."
-apply
-parent=$(output -raw parent)
-agree "$(output -raw data)"
-say "Telling the client's functions what it agrees to: 5 minutes."
-apply
-begin
-finish
+step "install fedbucket" install
+step "build the packages" package
+step "enable services" allow
+step deploy deploy
+run_study "$data"

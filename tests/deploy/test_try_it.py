@@ -46,7 +46,7 @@ def test_what_is_destroyed_leaves_nothing_on_this_machine(script: str, tmp_path:
     trial = Trial(tmp_path, script)
     trial.run()
     assert trial.run("destroy").returncode == 0
-    assert " destroy " in trial.calls[-1]
+    assert any(" destroy " in call for call in trial.calls)
     assert not trial.work.exists()
     again = trial.run("destroy")
     assert (again.returncode, "There is nothing to remove" in again.stderr) == (1, True)
@@ -90,7 +90,7 @@ def test_what_is_missing_is_said_in_a_sentence_before_anything_is_made(
     assert done.returncode == 1
     assert said in done.stderr
     assert len(done.stderr.strip().splitlines()) == 1
-    assert not any(call.startswith("terraform") for call in trial.calls)
+    assert not any(" init " in call for call in trial.calls)
     assert not trial.work.exists()
 
 
@@ -118,6 +118,7 @@ def test_a_trial_in_folders_trains_three_rounds_and_every_model_is_good(tmp_path
     assert done.returncode == 0, done.stderr
     assert "finished after 3 rounds" in done.stdout
     assert "3 rounds, 0 bad" in done.stdout
+    assert "round 3: " in trial.report
     assert "accuracy" in (trial.work / "report.html").read_text()
 
 
@@ -135,7 +136,7 @@ def test_a_trial_keeps_the_region_it_was_given_until_it_is_destroyed(script: str
         assert set(applied.read_text().split()) == {"north1"}
     moved = trial.run("south2")
     assert (moved.returncode, "north1" in moved.stderr) == (1, True)
-    assert not any(call.startswith("terraform") for call in trial.calls)
+    assert not any(" init " in call for call in trial.calls)
     assert trial.run("destroy").returncode == 0
     assert set(applied.read_text().split()) == {"north1"}
     assert trial.run("south2").returncode == 0
@@ -197,4 +198,17 @@ def test_a_region_without_cloud_scheduler_needs_another_for_the_timer(tmp_path):
 def test_a_free_trial_or_a_region_without_zones_is_named_and_not_retried(error, remedy, tmp_path):
     trial = Trial(tmp_path, "try-it-azure.sh")
     assert remedy in trial.run(FAILS=" apply ", SAYS=error).stderr
+    assert "sleep 30" not in trial.calls
+
+
+@pytest.mark.parametrize("call", [" apply ", "add-iam-policy-binding"])
+@pytest.mark.parametrize(
+    "error",
+    ["users do not belong to a permitted\n│ customer", "denied by constraints/iam.managed.allowedPolicyMembers"],
+)
+def test_domain_restricted_sharing_is_named_and_not_retried(call, error, tmp_path):
+    trial = Trial(tmp_path)
+    done = trial.run(FAILS=call, SAYS=error)
+    assert done.returncode == 1
+    assert "iam.allowedPolicyMemberDomains" in done.stderr
     assert "sleep 30" not in trial.calls

@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.support.patience import PATIENCE
 
 ROOT = Path(__file__).parents[2]
-_PLAYED = ("gcloud", "az", "terraform", "python3", "pip", "fedbucket", "sleep")
+_PLAYED = ("gcloud", "az", "terraform", "python3", "python", "pip", "fedbucket", "sleep")
 
 
 @dataclass(frozen=True)
@@ -26,6 +26,7 @@ class Trial:
         if not tools.exists():
             shutil.copytree(ROOT / "deploy", self.folder / "deploy")
             shutil.copytree(ROOT / "azure_function", self.folder / "azure_function")  # the client's requirements
+            shutil.copy(ROOT / "pyproject.toml", self.folder)
             tools.mkdir()
             for name in _PLAYED:
                 (tools / name).symlink_to(Path(__file__).with_name("stand-in.sh"))
@@ -34,12 +35,25 @@ class Trial:
         environment = os.environ | answers | {"FEDBUCKET": str(tools / "fedbucket"), "STAND_INS": str(tools)} | settings
         environment["PATH"] = f"{tools}:{os.environ['PATH']}"
         command = [str(self.folder / "deploy" / self.script), self.account, *arguments]
-        return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE, check=False)
+        return subprocess.run(
+            command,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE,
+            check=False,
+            start_new_session=True,
+        )
 
     @property
     def calls(self) -> list[str]:
         """What the last run called, in order, with `WORK` for the trial's folder."""
         return (self.folder / "tools" / "calls").read_text().replace(str(self.work), "WORK").splitlines()
+
+    @property
+    def report(self) -> str:
+        """The newest file for a bug report."""
+        return max(self.folder.glob("runs/trial-*.md")).read_text()
 
     @property
     def work(self) -> Path:

@@ -9,7 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 TOOLS = ("gcloud", "az", "terraform")
 DOCUMENTS = sorted(path for under in (".", "docs/**", "infra/**") for path in ROOT.glob(f"{under}/*.md"))
-SCRIPTS = sorted(ROOT.glob("deploy/*.sh"))
+SCRIPTS = sorted([*ROOT.glob("deploy/*.sh"), *ROOT.glob("infra/modules/*/*.sh")])
 MODULES = sorted(ROOT.glob("infra/modules/*/*.tf"))
 
 _BEFORE = {"do", "then", "else", "!", "{", "again", "||", "&&", "|", ";", "(", "&"}

@@ -1,0 +1,30 @@
+"""Print the seconds of each finished round of a trial, by the bucket's clock: `round_times.py PARENT_URL`."""
+
+import sys
+
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import FedbucketError
+from fedbucket.exchange.public import newest_model
+from fedbucket.exchange.stores import open_store
+
+STUDY = "trial"
+
+
+def print_round_times(url: str) -> None:
+    """Print the time from each model to the next."""
+    store = open_store(url)
+    finished_rounds = newest_model(store, STUDY)
+    if not finished_rounds:
+        print("No round has finished.")
+        return
+    for round_ in range(finished_rounds):
+        opened = store.stat(str(keys.Model(STUDY, round_))).created
+        closed = store.stat(str(keys.Model(STUDY, round_ + 1))).created
+        print(f"round {round_ + 1}: {closed - opened:.0f} s")
+
+
+if __name__ == "__main__":
+    try:
+        print_round_times(sys.argv[1])
+    except FedbucketError as error:
+        sys.exit(str(error))
