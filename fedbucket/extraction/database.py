@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
@@ -12,7 +12,8 @@ from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, make_ur
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, SQLAlchemyError
 
 from fedbucket.exchange.errors import FedbucketError
-from fedbucket.extraction.session import SETUP, read_only_session
+from fedbucket.extraction.session import SETUP, confine_duckdb, read_only_session
+from fedbucket.files import private_scratch
 
 _EXAMPLES = "such as postgresql+psycopg://USER@HOST/DATABASE or sqlite:///FILE"
 _SECRET_NAME = r"pwd|pass|secret|token|key"
@@ -65,7 +66,9 @@ class Database:
         """
         engine, stage = self._create_engine(), "cannot connect to the database"
         try:
-            with engine.connect() as connection, read_only_session(connection):
+            with ExitStack() as folders, engine.connect() as connection, read_only_session(connection):
+                if connection.dialect.name == "duckdb":
+                    confine_duckdb(connection, folders.enter_context(private_scratch()))
                 stage = "the query failed"
                 yield connection
         except SQLAlchemyError as error:

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import pyarrow as pa
@@ -19,11 +18,12 @@ from fedbucket.exchange.stores.cloud import CloudStore
 from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.extraction.columns import RowConverter
 from fedbucket.extraction.database import Database
+from fedbucket.extraction.privileges import warn_of_privileges
 from fedbucket.extraction.query import Query
 from fedbucket.extraction.session import read_quoting, read_warnings
 from fedbucket.extraction.special_values import keep_unreadable_times
 from fedbucket.extraction.statements import require_one_query
-from fedbucket.files import replacing
+from fedbucket.files import private_scratch, replacing
 from fedbucket.tables.provenance import QUERY_KEY
 
 _FIRST_ROWS = 16  # of the first batch, whose size in bytes is unknown
@@ -68,6 +68,7 @@ def extract_table(
             schema = converter.schema.with_metadata({QUERY_KEY: query.sha256})
             rows = _write_batches(draft, schema, _fetch_batches(result, converter), on_rows)
         warnings = read_warnings(connection)
+        warnings += warn_of_privileges(connection)
     warnings += [
         f"column {name!r}: {count:,} of {rows:,} values are infinite or invalid dates, and were written as missing"
         for name, count in converter.dropped.items()
@@ -130,7 +131,7 @@ def _publishing(out: str) -> Iterator[Path]:
         return
     store = open_store(location[0])
     assert isinstance(store, CloudStore), "`in_bucket` finds only cloud buckets"
-    with TemporaryDirectory(prefix="fedbucket-") as folder:
-        draft = Path(folder) / "extract.parquet"
+    with private_scratch() as folder:
+        draft = folder / "extract.parquet"
         yield draft
         store.with_any_names().upload_data(location[1], draft)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
@@ -48,6 +49,13 @@ def read_only_session(connection: Connection) -> Iterator[None]:
         if connection.dialect.name == "postgresql":  # a pooler hands the connection to another program next
             with suppress(SQLAlchemyError):
                 connection.exec_driver_sql("ROLLBACK; RESET default_transaction_read_only")
+
+
+def confine_duckdb(connection: Connection, scratch: Path) -> None:
+    """Let DuckDB spill rows only into `scratch`, instead of beside its file, and download no extension."""
+    quoted = str(scratch).replace("'", "''")
+    for setting in (f"temp_directory = '{quoted}'", "autoinstall_known_extensions = false"):
+        connection.exec_driver_sql(f"SET {setting}", execution_options={"no_parameters": True})
 
 
 def read_quoting(connection: Connection) -> dict[str, list[str]]:

@@ -99,7 +99,7 @@ def test_an_error_of_postgresql_points_into_the_query_as_written(extract, postgr
 @pytest.mark.lengthy
 def test_a_refused_password_names_its_variable_also_with_libpqs_short_scheme(extract, postgresql):
     url = postgresql.url.replace("postgresql+psycopg", "postgres")
-    assert "warning" not in extract(url, ONE).output
+    assert "no read-only transaction" not in extract(url, ONE).output
     refusal = extract(url, ONE, status=1, env={"FEDBUCKET_DATABASE_PASSWORD": "Hunter2x"}).output
     assert "FEDBUCKET_DATABASE_PASSWORD" in refusal
 

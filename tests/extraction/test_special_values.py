@@ -15,6 +15,10 @@ pytestmark = pytest.mark.lengthy
 both_drivers = pytest.mark.parametrize("any_database", ["postgresql", "psycopg2"], indirect=True)
 
 
+def list_value_warnings(done):
+    return [line for line in done.stderr.splitlines() if "this account may" not in line]
+
+
 def first_row():
     return list(parquet.read_table("cohort.parquet").to_pylist()[0].values())
 
@@ -33,7 +37,7 @@ def test_an_interval_that_may_have_years_gets_a_warning(extract, any_database):
     now, born = "TIMESTAMP '2024-03-04'", "TIMESTAMP '1959-03-04'"
     columns = f"age({now}, {born}) AS lived, INTERVAL '29 days' AS stay, {now}::date - {born}::date AS days"
     done = extract(any_database.url, f"SELECT {columns}")
-    assert [line.split(":")[1] for line in done.stderr.splitlines()] == [" column 'lived'"]
+    assert [line.split(":")[1] for line in list_value_warnings(done)] == [" column 'lived'"]
     assert int(cells("lived")[0]) == (23400 if "duckdb" in any_database.url else 23725)
     assert int(cells("days")[0]) == 23742
 
@@ -63,7 +67,7 @@ def test_bits_are_numbers_and_zero_dates_are_missing(extract, mariadb):
     )
     done = extract(mariadb.url, "SELECT * FROM t")
     assert first_row() == ["1", "272", None, None, "2024-03-04", "0000-00-00", "10"]
-    assert [line.split("'")[1] for line in done.stderr.splitlines()] == ["born", "seen"]
+    assert [line.split("'")[1] for line in list_value_warnings(done)] == ["born", "seen"]
 
 
 @pytest.mark.parametrize("expression", ["MAX(b)", "COALESCE(b, b)", "IFNULL(b, 0)", "(SELECT b FROM t)", "IF(1, b, b)"])
@@ -107,7 +111,7 @@ def test_a_result_that_the_server_cut_short_is_not_published(extract, mariadb):
 def test_the_servers_warnings_are_shown_once_and_dropped_ones_are_mentioned(extract, mariadb, rows, lines):
     done = extract(mariadb.url, f"SELECT CAST(CONCAT('<', seq) AS DOUBLE) AS x FROM seq_1_to_{rows}")
     assert "'<1'" in done.stderr
-    assert len(done.stderr.splitlines()) == lines
+    assert len(list_value_warnings(done)) == lines
 
 
 @pytest.mark.parametrize("any_database", ["duckdb"], indirect=True)

@@ -53,7 +53,7 @@ def running_mariadb(program):
         common += ["--skip-name-resolve"]
         subprocess.run(["mariadb-install-db", *common, "--skip-test-db"], check=True, capture_output=True)
         (folder / "init.sql").write_text(
-            f"GRANT ALL ON *.* TO analyst@'127.0.0.1' IDENTIFIED BY '{server.password}';\n"
+            f"GRANT ALL ON *.* TO analyst@'127.0.0.1' IDENTIFIED BY '{server.password}' WITH GRANT OPTION;\n"
         )
         command = [program, *common, f"--user={getpass.getuser()}", f"--init-file={folder}/init.sql"]
         command += ["--bind-address=127.0.0.1", f"--port={server.port}", f"--socket={folder}/socket"]
