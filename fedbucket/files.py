@@ -1,13 +1,11 @@
 """Temporary files, so that a failure leaves neither a partial result nor a copy of private data."""
 
-import os
 import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
-_SCRATCH_PREFIX = "fedbucket-scratch-"
+from fedbucket.tables.blocks.scratch import scratch_root, staging_folder, temporary_folder
 
 
 @contextmanager
@@ -21,12 +19,12 @@ def replacing(path: Path, is_private: bool = False) -> Iterator[Path]:
     """
     is_special = path.exists() and not path.is_file()
     target = path if is_special else path.resolve()
-    try:
-        scratch = TemporaryDirectory(prefix=".fedbucket-", dir=None if is_special else target.parent)
-    except OSError as error:
-        raise OSError(error.errno, error.strerror, str(path)) from error
-    with scratch as folder:
-        draft = Path(folder) / "draft"
+    with ExitStack() as stack:
+        try:
+            folder = stack.enter_context(private_scratch() if is_special else staging_folder(target.parent))
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, str(path)) from error
+        draft = folder / "draft"
         yield draft
         if is_special:
             with draft.open("rb") as source, target.open("wb") as destination:
@@ -39,33 +37,10 @@ def replacing(path: Path, is_private: bool = False) -> Iterator[Path]:
         draft.replace(target)
 
 
-@contextmanager
-def private_scratch() -> Iterator[Path]:
-    """Yield a temporary folder that only this user can read, and delete those that killed processes have left."""
-    with TemporaryDirectory(prefix=_SCRATCH_PREFIX) as name, ExitStack() as locks:
-        if os.name == "posix":
-            with suppress(OSError):  # where folders cannot be locked, none is taken for abandoned either
-                locks.enter_context(_lock_folder(Path(name)))
-            _delete_abandoned(Path(name))
-        yield Path(name)
+def private_scratch(configured: str | Path | None = None) -> AbstractContextManager[Path]:
+    """Return a private folder for a `with` block. After a kill, the next command deletes it.
 
-
-def _delete_abandoned(own: Path) -> None:
-    for folder in own.parent.glob(f"{_SCRATCH_PREFIX}*"):
-        with suppress(OSError):
-            if folder.lstat().st_uid == os.getuid() and any(folder.iterdir()):  # an empty one may await its lock
-                with _lock_folder(folder):
-                    shutil.rmtree(folder)
-
-
-@contextmanager
-def _lock_folder(folder: Path) -> Iterator[None]:
-    """Hold a lock that ends with the process; raises OSError if another has it."""
-    import fcntl  # Windows lacks it
-
-    descriptor = os.open(folder, os.O_RDONLY | os.O_NOFOLLOW)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        yield
-    finally:
-        os.close(descriptor)
+    Args:
+        configured: the `scratch` setting of the client whose rows it holds; None for the default place.
+    """
+    return temporary_folder(scratch_root(configured))

@@ -15,9 +15,10 @@ NOT_SOURCE = {"build", "dist", "runs"}
 
 # Every package has one place, from the bottom up. It may import only packages in earlier rows.
 LAYERS: Sequence[set[str]] = (
-    {"aliases", "files", "loopback", "wording"},
+    {"aliases", "loopback", "wording"},
     {"exchange"},
     {"extras", "tables"},
+    {"files"},
     {"aggregator", "client", "extraction"},
     {"results"},
     {"models"},

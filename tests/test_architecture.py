@@ -516,3 +516,10 @@ def test_every_exception_is_defined_in_the_tree() -> None:
         if base.endswith(("Error", "Exception")) or base.rpartition(".")[2] in names
     ]
     assert not strays
+
+
+def test_no_function_escapes_ruffs_ban_on_temporary_files_and_only_commands_handle_signals():
+    sources = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
+    handler = re.compile(r"signal\.signal\((?!.*SIG_IGN)")
+    assert [path for path in sources if re.search(r"(?m)^ +(import|from) tempfile", path.read_text())] == []
+    assert {path.parent.name for path in sources if handler.search(path.read_text())} == {"commands"}

@@ -6,7 +6,6 @@ Objects in a bucket are downloaded to a local cache at a pinned version, and aga
 import logging
 import os
 import shutil
-import tempfile
 from collections.abc import Container, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePath, PurePosixPath
@@ -18,6 +17,7 @@ from fedbucket.exchange.settings import ClientSettings, Identity
 from fedbucket.exchange.stores import ObjectInfo, Store, open_store
 from fedbucket.exchange.stores.cloud import CloudStore
 from fedbucket.exchange.stores.urls import in_bucket
+from fedbucket.tables.blocks.scratch import staging_folder
 from fedbucket.tables.provenance import combine_digests, read_file_digest, read_object_digest
 from fedbucket.tables.sources import Source
 from fedbucket.tables.stale_parts import LOG_FOLDERS, VERSIONED
@@ -37,6 +37,11 @@ def client_source(folder: Path, settings: ClientSettings, cache: Path | None) ->
     declared = Source.of(source, settings.file)
     declared.scratch = Path(settings.scratch) if settings.scratch else None
     return declared
+
+
+def choose_download_scratch(settings: ClientSettings) -> str | None:
+    """Return `scratch` if the client's table is in a bucket. A local table is also read where that disk is missing."""
+    return settings.scratch if in_bucket(settings.data) else None
 
 
 def data_source(folder: Path, data: str, cache: Path | None, identities: Sequence[Identity] = ()) -> str:
@@ -207,8 +212,8 @@ def _copy(
     store: Store, name: str, found: dict[str, ObjectInfo], copy: Path, cache: Path, wanted: Container[str]
 ) -> None:
     make_private(copy.parent)
-    with tempfile.TemporaryDirectory(dir=cache) as folder:
-        whole = Path(folder) / "whole"
+    with staging_folder(cache) as folder:
+        whole = folder / "whole"
         whole.mkdir()
         if all(info.key != name for info in found.values()) and _is_in_versioned_table(store, name):
             (whole / VERSIONED).touch()

@@ -5,12 +5,15 @@ import gc
 import os
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from importlib import import_module
 
 import click
 
 from fedbucket import __version__
+from fedbucket.commands.signals import unwinding_on_signals
+from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
 
 ROLES: Mapping[str, Mapping[str, str]] = {
     "Set up a federation and run it on this machine": {
@@ -82,6 +85,7 @@ GROUPS: Mapping[str, str] = {
 }
 # A script under torchrun may still call the short commands, such as `client fetch`, from one of its ranks.
 _NOT_FOR_RANKS = ("run", "emulate", "statistics", "parent run", "client run", "client personalize")
+_EXIT_LIKE_CTRL_C = ("run", "emulate", "extract", "console")  # after SIGTERM and SIGHUP too
 _ELSEWHERE = "fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem for Linux (WSL)"
 
 
@@ -156,7 +160,8 @@ def find_nearest_commands(before: str, typed: str) -> list[str]:
 
 @click.group(cls=Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
 @click.version_option(__version__)
-def main() -> None:
+@click.pass_context
+def main(context: click.Context) -> None:
     """Serverless federated learning with differential privacy.
 
     Start with `fedbucket new NAME`, then `fedbucket run NAME/federation.toml`.
@@ -164,3 +169,11 @@ def main() -> None:
     atexit.register(gc.freeze)  # or Python looks through all of torch once more before it ends
     if sys.platform == "win32":
         raise click.ClickException(_ELSEWHERE)
+    context.with_resource(unwinding_on_signals(context.invoked_subcommand in _EXIT_LIKE_CTRL_C))
+    _delete_abandoned_copies()
+    context.call_on_close(_delete_abandoned_copies)  # those of this command's own child processes
+
+
+def _delete_abandoned_copies() -> None:
+    with suppress(FileNotFoundError):  # a read-only container has no temporary folder
+        delete_abandoned(scratch_root())

@@ -3,14 +3,13 @@
 import json
 import shutil
 import sys
-import tempfile
 from pathlib import Path
 from textwrap import indent
 from typing import Any
 
 import click
 
-from fedbucket.client.data import client_source
+from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.holdout_key import preview_holdout_key
 from fedbucket.client.table_choice import select_named_table, select_table
 from fedbucket.commands.naming import study_option
@@ -29,7 +28,7 @@ from fedbucket.exchange.statement import NOT_NOISED
 from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.exchange.visible import is_visible, visible
 from fedbucket.extras import require_extra
-from fedbucket.files import replacing
+from fedbucket.files import private_scratch, replacing
 from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.scale import judge_size
@@ -110,13 +109,13 @@ def _check_client(
             settings.name, ['has trainer = "external": only your own code can check its data and model']
         )
     own = select_named_table(own, table) if table else select_table(own, settings)
-    with tempfile.TemporaryDirectory() as cache:
+    with private_scratch(choose_download_scratch(own)) as cache:
         if settings.table is not None:
-            found, lines = _check_table(client, own, settings, Path(cache), fix)
+            found, lines = _check_table(client, own, settings, cache, fix)
             return found, [place_headings(line, own.table_name) for line in lines]
         if fix:
             raise SettingsError(settings.name, ["table: is missing: --fix only detects the format of a table"])
-        return _check_task(client, own, settings, Path(cache))
+        return _check_task(client, own, settings, cache)
 
 
 def _check_table(

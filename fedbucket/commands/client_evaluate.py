@@ -2,7 +2,6 @@
 
 import json
 import sys
-import tempfile
 from pathlib import Path
 
 import click
@@ -18,6 +17,7 @@ from fedbucket.exchange.settings import ClientSettings, read_client
 from fedbucket.exchange.statement import NOT_NOISED
 from fedbucket.exchange.stores import Store, open_store
 from fedbucket.exchange.visible import visible
+from fedbucket.files import private_scratch
 from fedbucket.operations.client_evaluation import can_evaluate, evaluate_global_model
 from fedbucket.results.comparison import BEST_ALONE, Result, metric_order
 from fedbucket.results.scores import ClientEvaluation, gains
@@ -88,8 +88,8 @@ def evaluate(settings: ClientSettings, folder: Path, federation: str) -> ClientE
 
 
 def _evaluate_in(parent: Store, settings: ClientSettings, folder: Path, federation: str) -> ClientEvaluation:
-    with tempfile.TemporaryDirectory() as data:
-        return evaluate_global_model(settings, federation, parent, folder, Path(data))
+    with private_scratch(settings.scratch) as data:
+        return evaluate_global_model(settings, federation, parent, folder, data)
 
 
 def in_words(found: ClientEvaluation) -> str:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from fedbucket.commands.signals import handle_signal
 from fedbucket.commands.terminal import heed_sigterm, plain_errors
 from fedbucket.deployment.client_side import job
 from fedbucket.deployment.job_polling import JobPolling
@@ -55,7 +56,7 @@ def _run_rank(launch: Launch) -> None:
         if launch.rank:
             # torchrun signals all ranks at once, and rank 0 needs the others until its next checkpoint.
             for number in (signal.SIGTERM, signal.SIGINT):
-                signal.signal(number, lambda *_: None)
+                handle_signal(number, lambda *_: None)
             with _open_downloads() as data:
                 serve_rank_zero(group, launch, settings, Path.cwd(), data)
             return

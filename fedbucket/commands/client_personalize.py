@@ -2,8 +2,8 @@
 
 import json
 import sys
+from contextlib import ExitStack
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 import click
@@ -20,6 +20,7 @@ from fedbucket.exchange.public import FINAL
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, read_client, validate
 from fedbucket.exchange.visible import visible
 from fedbucket.exchange.weights import layout
+from fedbucket.files import private_scratch
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.operations.personalization import (
     Personalization,
@@ -66,14 +67,15 @@ def command(client: Path, federation: str | None, run: str | None, out: Path | N
 
     The result is not covered by differential privacy: protect it like the data.
     """
-    with plain_errors(after="no model was written"), show_reading(sys.stderr), TemporaryDirectory() as cache:
+    with plain_errors(after="no model was written"), show_reading(sys.stderr), ExitStack() as stack:
         own, settings, model, holdout_key = _open(client, federation, run)
+        cache = stack.enter_context(private_scratch(own.scratch))
         folder = client.resolve().parent
         out = out or locate_model(folder, settings.name, own.id)
         refuse_overwriting(out, "name another file with --out")
         if FINAL not in layout.layout_of(model).metadata:
             click.echo(f"warning: this is not the final model of {settings.name}", err=True)
-        result = personalize(own, settings, model, folder, Path(cache), holdout_key)
+        result = personalize(own, settings, model, folder, cache, holdout_key)
         result.save(out)
     click.echo(
         json.dumps(_to_json(settings.name, result, out), indent=2) if as_json else _describe(settings.name, result, out)

@@ -17,6 +17,7 @@ from fedbucket.client.rounds import Client
 from fedbucket.commands.client_evaluate import evaluate, in_words
 from fedbucket.commands.console import PORT, run_beside
 from fedbucket.commands.polling import EVERY
+from fedbucket.commands.signals import handle_signal
 from fedbucket.commands.terminal import FILE, UNTIL, heed_sigterm, plain_errors
 from fedbucket.deployment.client_side import deployed, member_of
 from fedbucket.deployment.table_copies import delete_unused_blocks
@@ -81,7 +82,7 @@ def command(
         raise click.UsageError("--console-port and --console-origin need --console")
     logging.basicConfig(format="%(asctime)s %(message)s")
     logging.getLogger("fedbucket").setLevel(logging.INFO)
-    signal.signal(signal.SIGTERM, _terminated)
+    handle_signal(signal.SIGTERM, _terminated)
     beside = run_beside(client, console_port, console_origin) if console else nullcontext()
     with plain_errors():
         try:

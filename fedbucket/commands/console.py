@@ -1,6 +1,5 @@
 """`fedbucket console`."""
 
-import signal
 import subprocess
 import sys
 import webbrowser
@@ -40,9 +39,6 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
             open_store(source)
         else:
             read_client(Path(source))
-        for number in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C, so that temporary folders are removed
-            if signal.getsignal(number) == signal.SIG_DFL:
-                signal.signal(number, signal.default_int_handler)
         with serve_console(source, port, origin) as console, suppress(KeyboardInterrupt):
             proxied = f" (through the proxy: {console.guard.origin}/?secret={console.guard.secret} )" if origin else ""
             click.echo(f"The console is at {console.link}{proxied}")

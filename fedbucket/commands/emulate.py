@@ -2,7 +2,6 @@
 
 import os
 import shlex
-import signal
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -48,8 +47,6 @@ def command(
     It runs until Ctrl-C. The run folder then serves `report` and `verify`, and an earlier emulated run in it moves to
     earlier-N. Exits as `fedbucket run` does, and with 130 if it was stopped before the end.
     """
-    for number in (signal.SIGINT, signal.SIGTERM):  # a script's background job starts with SIGINT ignored
-        signal.signal(number, signal.default_int_handler)
     with plain_errors("emulators", _UNFINISHED):
         folder = read_folder(federation)
         if until_finished and folder.settings.is_external:
@@ -61,6 +58,8 @@ def command(
         run = EmulatedRun((out or Path("runs") / folder.settings.name).resolve())
         with claim_folder(run, keep_earlier=True) as earlier:
             echo_lines([f"Emulating {folder.settings.name} in {_CLOUDS[cloud]}"])
+            exposed = "models and updates, and any rows" if folder.settings.is_external else "sites' rows"
+            echo_lines([f"warning: Other users of this machine can read the {exposed} in its buckets."])
             if earlier is not None:
                 echo_lines([f"The earlier run is now in {_format_path(earlier)}"])
             local = LocalCloud(folder, cloud, run, init, lambda line: echo_lines([line]))

@@ -1,7 +1,6 @@
 """`fedbucket extract`."""
 
 import os
-import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -43,7 +42,7 @@ def command(sql: Path, out: str | None) -> None:
     FEDBUCKET_DATABASE_URL holds the SQLAlchemy URL, such as postgresql+psycopg://USER@HOST/DATABASE or sqlite:///FILE,
     and FEDBUCKET_DATABASE_PASSWORD the password. Without the URL, a terminal asks for both.
     """
-    with plain_errors("sql", after="an earlier extract is unchanged"), _interrupt_on_sigterm():
+    with plain_errors("sql", after="an earlier extract is unchanged"):
         from fedbucket.extraction.extract import extract_table
 
         query, target, database = read_query(sql), _choose_target(sql, out), _ask_for_database()
@@ -117,16 +116,6 @@ def _show_progress() -> Iterator[Callable[[int], None]]:
     finally:
         if is_terminal:
             show("")
-
-
-@contextmanager
-def _interrupt_on_sigterm() -> Iterator[None]:
-    """Treat a scheduler's SIGTERM like Ctrl-C, so that the partial file is deleted."""
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, before)
 
 
 def _warn(text: str) -> None:

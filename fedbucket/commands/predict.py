@@ -3,8 +3,8 @@
 import shutil
 import sys
 from collections.abc import Iterable
+from contextlib import ExitStack
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import click
 
@@ -14,7 +14,7 @@ from fedbucket.commands.terminal import FILE, TABLE, plain_errors
 from fedbucket.exchange.errors import FedbucketError
 from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.visible import visible
-from fedbucket.files import replacing
+from fedbucket.files import private_scratch, replacing
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.models.input_check import InputCheck
 from fedbucket.models.scoring import write_predictions
@@ -69,27 +69,29 @@ def command(
     of --client, and a model with site effects takes that site's. A model of images also takes a folder of
     images as TABLE, and the output then starts with each file's path.
     """
-    with plain_errors(after="no predictions were written"), show_reading(sys.stderr), TemporaryDirectory() as scratch:
+    with plain_errors(after="no predictions were written"), show_reading(sys.stderr), ExitStack() as stack:
         try:
             _refuse_overwriting(out, [Path(table), Path(model), *filter(None, [settings, client])])
             found = find_table_model(model, federation, settings)
             found.require_fitted(model)
             study = found.federation
-            if (own := find_client_file(model, client)) is not None:
+            own = find_client_file(model, client)
+            scratch = stack.enter_context(private_scratch(read_client(own).scratch if own else None))
+            if own is not None:
                 found = found.at_site(read_client(own).id)
                 if found.table.encoder is not None and (named := read_client(own).encoder):
                     found = found.with_encoder(own.resolve().parent / named)
             if encoder is not None:
                 found = found.with_encoder(encoder)
             if horizon is not None:
-                found = found.at_horizon(horizon, _find_own_rows(found, own, study, Path(scratch)))
+                found = found.at_horizon(horizon, _find_own_rows(found, own, study, scratch))
             for warning in list_unapplied(model, client, found.table):
                 click.echo(visible(f"warning: {warning}"), err=True)
-            rows = _open_source(table, client, study, Path(scratch))
+            rows = _open_source(table, client, study, scratch)
             rows, detected = complete_declaration(rows, found.table)
             if detected:
                 click.echo(visible(detected), err=True)
-            with replacing(out or Path(scratch) / "predictions", found.privacy == NOT_COVERED) as draft:
+            with replacing(out or scratch / "predictions", found.privacy == NOT_COVERED) as draft:
                 with draft.open("w", encoding="utf-8", newline="") as file:
                     check = write_predictions(found, rows, keep, file)
                 if not allow_out_of_range:
@@ -98,7 +100,7 @@ def command(
         except FedbucketError as error:
             raise FedbucketError(visible(str(error))) from error
         if out is None:
-            _print_file(Path(scratch) / "predictions")
+            _print_file(scratch / "predictions")
         _report(found, check, out)
 
 

@@ -1,7 +1,6 @@
 """`fedbucket run`."""
 
 import json
-import signal
 import sys
 from functools import partial
 from pathlib import Path
@@ -77,7 +76,6 @@ def command(
     Exits with 0 if the run finished and every client contributed to some round, with 4 if some client never did, and
     with 1 after an error or three void rounds in a row.
     """
-    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))  # handle SIGTERM like Ctrl-C
     if charge_ledgers and (simulate or seeds or emulators):
         raise click.UsageError("--charge-ledgers cannot be combined with --simulate, --seeds or --emulators")
     if emulators:

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from fedbucket.commands.signals import handle_signal, ignore_further_signals
 from fedbucket.exchange.errors import FedbucketError
 from fedbucket.exchange.stores.urls import in_bucket
 from fedbucket.exchange.visible import visible
@@ -63,9 +64,9 @@ def plain_errors(extra: str | None = None, after: str = "rerun the command to re
     except FedbucketError as error:
         raise click.ClickException(visible(str(error))) from error
     except KeyboardInterrupt:
-        for second in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(second, signal.SIG_IGN)  # it would spoil the exit status
-        click.echo(f"\ninterrupted; {after}", err=True)
+        ignore_further_signals()
+        with suppress(OSError):  # the terminal may have closed
+            click.echo(f"\ninterrupted; {after}", err=True)
         raise SystemExit(_INTERRUPTED) from None
 
 
@@ -79,7 +80,7 @@ def heed_sigterm() -> Callable[[], bool]:
         with suppress(RuntimeError):  # the signal has interrupted another write to standard error
             click.echo(_TOLD_TO_END, err=True)
 
-    signal.signal(signal.SIGTERM, tell)
+    handle_signal(signal.SIGTERM, tell)
     return told.is_set
 
 

@@ -1,7 +1,6 @@
 """A member's pages: the overview, the review, the decisions and the fingerprint."""
 
-from pathlib import Path, PurePath
-from tempfile import TemporaryDirectory
+from pathlib import PurePath
 from typing import cast, get_args
 
 from flask import Blueprint, abort, redirect, request, url_for
@@ -33,6 +32,7 @@ from fedbucket.exchange.consortium import DeclineCode, proposal_key
 from fedbucket.exchange.errors import ConsentRefused, PrivacyError, UpgradeNeeded
 from fedbucket.exchange.settings import FederationSettings, read_client
 from fedbucket.exchange.settings.client import DEFAULT_TABLE
+from fedbucket.files import private_scratch
 
 pages = Blueprint("member", __name__)
 
@@ -81,8 +81,8 @@ def review(name: str) -> str:
 def sheet(name: str) -> str:
     """Show the printable sheet."""
     member, settings = _open_study(name)
-    with TemporaryDirectory() as folder:
-        write_sheet(path := Path(folder) / "sheet.html", _build_review(member, settings), member.clock())
+    with private_scratch() as folder:
+        write_sheet(path := folder / "sheet.html", _build_review(member, settings), member.clock())
         return show_document(path.read_text(encoding="utf-8"), name)
 
 

@@ -1,7 +1,6 @@
 """A member personalises a study's model, and sees whether it gained. The model stays on this machine."""
 
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from flask import Blueprint
 
@@ -12,6 +11,7 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.public import FINAL, read_settings
 from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.weights import layout
+from fedbucket.files import private_scratch
 from fedbucket.operations import personalization
 from fedbucket.results.personalization import judge_personalization, tabulate_personalization
 
@@ -33,8 +33,8 @@ def fit(name: str) -> str:
     store, client = open_agreed_study(client_file, name)
     settings, model = personalization.read_newest_model(client, store, name)
     personalization.refuse_overwriting(file, "move it away")
-    with TemporaryDirectory() as cache:
-        result = personalization.personalize(client, settings, model, client_file.resolve().parent, Path(cache))
+    with private_scratch(client.scratch) as cache:
+        result = personalization.personalize(client, settings, model, client_file.resolve().parent, cache)
     with current_party().changing:
         result.save(file)
     return render(

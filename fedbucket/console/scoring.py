@@ -8,7 +8,6 @@ from base64 import b64encode
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from flask import Blueprint, abort, request
@@ -30,6 +29,7 @@ from fedbucket.exchange.settings.cohort import describe_criteria
 from fedbucket.exchange.settings.file_format import FileFormat
 from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
+from fedbucket.files import private_scratch
 from fedbucket.learners.kinds import kind_of
 from fedbucket.models.input_check import InputCheck
 from fedbucket.models.scoring import write_predictions
@@ -66,13 +66,13 @@ def score_table(name: str) -> str | tuple[str, int]:
     keep = [read_field("keep")] if read_field("keep") else []
     suffixes = re.search(r"(\.[A-Za-z0-9]{1,8}){0,2}\Z", upload.filename[-20:])  # they tell its format
     file_name = f"upload{suffixes[0] if suffixes else ''}"
-    with TemporaryDirectory() as scratch, open_scratch_file(Path(scratch), file_name) as path:
+    with private_scratch(_find_scratch()) as scratch, open_scratch_file(scratch, file_name) as path:
         upload.save(path)
         if path.stat().st_size > UPLOAD_LIMIT:
             abort(413)
         try:
             rows, notes = _open_upload(path, model)
-            predictions, check = _score(_at_horizon(model, Path(scratch)), rows, keep)
+            predictions, check = _score(_at_horizon(model, scratch), rows, keep)
             if not read_field("allow_out_of_range"):
                 check.refuse_mismatch(str(path), _OVERRIDE)
         except (FedbucketError, ValueError) as error:
@@ -87,11 +87,11 @@ def score_case(name: str) -> str | tuple[str, int]:
     case = _read_case(model)
     if not any(case.values()):
         return _render_forms(name, model, "Every field of the case is empty: fill in at least one."), 422
-    with TemporaryDirectory() as scratch, open_scratch_file(Path(scratch), "case.csv") as path:
+    with private_scratch(_find_scratch()) as scratch, open_scratch_file(scratch, "case.csv") as path:
         with path.open("w", encoding="utf-8", newline="") as file:
             csv.writer(file, quoting=csv.QUOTE_ALL).writerows([case.keys(), case.values()])
         try:
-            return _render_case(name, _at_horizon(model, Path(scratch)), case, Source.of(path, _TYPED))
+            return _render_case(name, _at_horizon(model, scratch), case, Source.of(path, _TYPED))
         except (FedbucketError, ValueError) as error:
             return _render_forms(name, model, str(error).replace(str(path), "The case")), 422
 
@@ -235,3 +235,8 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
         warnings=[*notes, *model.warnings, *check.list_notes()],
         encoded=b64encode(predictions.encode()).decode(),
     )
+
+
+def _find_scratch() -> str | None:
+    party = current_party()
+    return read_client(party.client_file).scratch if party.is_member else None

@@ -1,8 +1,6 @@
 """A study's pages for both parties: its progress, its report and its downloads."""
 
 import io
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 from zipfile import ZIP_DEFLATED, ZipFile
 
@@ -20,6 +18,7 @@ from fedbucket.exchange.errors import NotFound, StoreError, UpgradeNeeded
 from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import FederationSettings
+from fedbucket.files import private_scratch
 from fedbucket.learners.kinds import kind_of
 from fedbucket.operations.start import count_initial_weights
 from fedbucket.report.bucket import read_bucket
@@ -175,10 +174,10 @@ def download_model(name: str) -> Response:
 def download_results(name: str) -> Response:
     """Send the CSV and JSON files of `fedbucket export`."""
     found, content = read_recorded(name), io.BytesIO()
-    with TemporaryDirectory() as folder, ZipFile(content, "w", ZIP_DEFLATED) as archive:
-        export.to_csv(found, Path(folder))
-        export.to_json(found, Path(folder))
-        for path in sorted(Path(folder).iterdir()):
+    with private_scratch() as folder, ZipFile(content, "w", ZIP_DEFLATED) as archive:
+        export.to_csv(found, folder)
+        export.to_json(found, folder)
+        for path in sorted(folder.iterdir()):
             archive.write(path, path.name)
     return _attach(content.getvalue(), f"{name}-results.zip")
 

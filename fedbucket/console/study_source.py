@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from werkzeug.datastructures import FileStorage
@@ -15,6 +14,7 @@ from fedbucket.exchange.consortium import Members
 from fedbucket.exchange.errors import FedbucketError, RequestError
 from fedbucket.exchange.invitations import read_invitation
 from fedbucket.exchange.settings import FederationSettings, Table, read_federation, read_toml, validate
+from fedbucket.files import private_scratch
 from fedbucket.learners.proposals.defaults import DEADLINE
 
 _NO_COLUMNS = "has no agreed columns: a study of a custom task is proposed with `fedbucket start`"
@@ -84,8 +84,8 @@ def from_study(earlier: FederationSettings) -> Source:
 
 def from_upload(upload: FileStorage, members: Members) -> Source:
     """Return the draft in an uploaded invitation or federation.toml; raises RequestError."""
-    with TemporaryDirectory() as folder:
-        upload.save(path := Path(folder) / "upload")
+    with private_scratch() as folder:
+        upload.save(path := folder / "upload")
         is_json = path.read_bytes().lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"{")
         try:
             draft = _read_invited(path, members) if is_json else _read_draft(path)

@@ -2,7 +2,6 @@
 
 import math
 import os
-import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -11,7 +10,7 @@ from typing import Any, get_args
 import tomlkit
 from tomlkit.exceptions import TOMLKitError
 
-from fedbucket.client.data import client_source
+from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.ledger.ledger import Ledger, refuse_other_unit
 from fedbucket.client.privacy.mechanisms import MECHANISMS
 from fedbucket.client.private_state import make_private, open_state
@@ -26,7 +25,7 @@ from fedbucket.exchange.stores import Store
 from fedbucket.exchange.stores.create_only import require_create_only
 from fedbucket.exchange.stores.file import FileStore
 from fedbucket.exchange.stores.urls import in_bucket
-from fedbucket.files import replacing
+from fedbucket.files import private_scratch, replacing
 from fedbucket.tables.checking import Checked
 from fedbucket.tables.file_section import update_declaration
 from fedbucket.tables.fitness import FREQUENT, Fitness, assess
@@ -224,8 +223,8 @@ def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Dr
     """
     settings = draft.own
     data = settings.data if in_bucket(settings.data) else os.path.normpath(draft.folder / settings.data)
-    with tempfile.TemporaryDirectory() as cache:  # the draft's folder may not exist yet
-        source = client_source(Path(), settings.model_copy(update={"data": data}), Path(cache))
+    with private_scratch(choose_download_scratch(settings)) as cache:  # the draft's folder may not exist yet
+        source = client_source(Path(), settings.model_copy(update={"data": data}), cache)
         judge = judge_table if is_private else assess
         fitness = judge(source, table)
         for _ in range(2):  # another encoding can reveal more columns

@@ -5,10 +5,9 @@ from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Literal
 
-from fedbucket.client.data import client_source
+from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.holdout_key import preview_holdout_key
 from fedbucket.client.input_checks import check_data
 from fedbucket.client.studies.member import Member
@@ -21,6 +20,7 @@ from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table
 from fedbucket.exchange.statement import NOT_NOISED
 from fedbucket.exchange.weights.layout import layout_of
+from fedbucket.files import private_scratch
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.scale import judge_size
@@ -85,8 +85,8 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     if table is None:  # the review refuses that
         return LocalChecks(_check_task(member, settings), "unchecked")
     client = member.client.settings.with_table(table)
-    with TemporaryDirectory() as cache:
-        checks = _check_data(client, folder, settings, task_path, Path(cache))
+    with private_scratch(choose_download_scratch(client)) as cache:
+        checks = _check_data(client, folder, settings, task_path, cache)
         if settings.uses_sums:
             preflight = None
         elif task_path is None:
@@ -96,11 +96,11 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         elif checks.data in {"unfit", "unreadable"}:
             preflight = Preflight("not run", ["it needs data that can be read and that fit"])
         else:
-            preflight = run_preflight(client, folder, settings, task_path, Path(cache), is_table_judged=True)
+            preflight = run_preflight(client, folder, settings, task_path, cache, is_table_judged=True)
         is_read = checks.data in {"fits", "unchecked"}
-        repeats = _warn_of_repeats(client, folder, settings, Path(cache)) if is_read else []
+        repeats = _warn_of_repeats(client, folder, settings, cache) if is_read else []
         is_in_cloud = checks.data == "fits" and is_deployed(member, settings.name)
-        limits = _warn_of_functions(client_source(folder, client, Path(cache)), settings) if is_in_cloud else []
+        limits = _warn_of_functions(client_source(folder, client, cache), settings) if is_in_cloud else []
     details = [*checks.details, *(preflight.describe() if preflight else ())]
     notices = [*checks.notices, *repeats, *limits, *(_list_task_notices(preflight) if preflight else ())]
     weights = _count_proposed_weights(member, settings)

@@ -3,9 +3,8 @@
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
-from fedbucket.client.data import client_source
+from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.studies.member import Member
 from fedbucket.client.studies.offers import list_own_offers, record_offer
@@ -19,6 +18,7 @@ from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.offers import round_up_size
 from fedbucket.exchange.settings import ClientSettings
 from fedbucket.exchange.stores.urls import in_bucket
+from fedbucket.files import private_scratch
 from fedbucket.tables.file_section import update_declaration
 from fedbucket.tables.layout import detect_header, survey_rows
 from fedbucket.tables.normalising import name_key
@@ -150,8 +150,8 @@ def measure_table(draft: Draft) -> tuple[Draft, Size]:
     own = draft.own
     if not in_bucket(own.data):
         (draft.folder / own.data).stat()
-    with TemporaryDirectory() as cache:
-        located = client_source(draft.folder, own, Path(cache))
+    with private_scratch(choose_download_scratch(own)) as cache:
+        located = client_source(draft.folder, own, cache)
         given = Source.of(located, declaration_of(located))
         source, survey = survey_rows(detect_header(given), lambda each: _list_unique_names(each)[:1])
         size = Size(survey.rows, None if own.person is None else _count_persons(source, own.person))

@@ -2,14 +2,14 @@
 
 import os
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from fedbucket.client.blocks import choose_engine
 from fedbucket.client.bucket_images import DigestCache, locate_images
-from fedbucket.client.data import client_source
+from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.table_choice import select_table
 from fedbucket.exchange.errors import ClusterError, LimitExceeded, NotFound, TaskError
 from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table
+from fedbucket.files import private_scratch
 from fedbucket.learners.sums.scale import find_block_obstacle, judge_size
 from fedbucket.tables.blocks.plan import RowPlan
 from fedbucket.tables.blocks.scratch import require_space, scratch_root, temporary_folder
@@ -31,8 +31,8 @@ def check_header(
         return
     own = select_table(client, settings)
     try:
-        with TemporaryDirectory() as scratch:
-            _check_table(own, folder, cache or Path(scratch), settings, settings.table, is_function)
+        with private_scratch(choose_download_scratch(own)) as scratch:
+            _check_table(own, folder, cache or scratch, settings, settings.table, is_function)
     except (LimitExceeded, ClusterError) as error:
         raise TaskError(f"{own.id} is not ready for {settings.name}, and was not charged: {error}") from error
     except (NotFound, TaskError) as error:

@@ -6,7 +6,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from zipfile import ZipFile
 
 import tomli_w
@@ -19,7 +18,9 @@ from fedbucket.emulators.hosts.process import Process
 from fedbucket.emulators.placement import Cloud, Placement
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.settings import ClientSettings, FederationSettings
+from fedbucket.files import private_scratch
 from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
 
 _QUEUE = "objects"
 _TIMER = 5.0  # seconds between two firings; a real cloud uses minutes, because each sweep costs money
@@ -82,9 +83,8 @@ class Functions:
     def _start(self, party: str, cloud: Cloud, bucket: str, variables: Mapping[str, str], running: ExitStack) -> None:
         """Start a party's functions with its bucket and its timer as their triggers."""
         source = self._unpack(cloud, party)
-        scratch = running.enter_context(TemporaryDirectory(prefix="fedbucket-"))  # holds a copy of a client's data
         environment = {**self._environment, **variables, "HF_HOME": _find_model_cache()}
-        environment |= {"TMPDIR": scratch, "XDG_RUNTIME_DIR": scratch}  # gunicorn puts a socket into the second
+        environment |= _lease_scratch(running)
         log, instances = self._logs / f"{party}.log", _PARENTS if party == "parent" else 1
         self.processes[party] = start_functions(
             source, cloud, bucket, environment, log, self._router, self._timer, running, instances
@@ -111,8 +111,7 @@ class Functions:
         (folder / "client.toml").write_text(format_toml(settings), encoding="utf-8")
         program = ("fedbucket", "client", "run", str(folder / "client.toml"), "--every", _EVERY)
         log = self._logs / f"{client}.log"
-        scratch = running.enter_context(TemporaryDirectory(prefix="fedbucket-"))
-        environment = {**self._environment, **self._placement.secrets(client), "TMPDIR": scratch}
+        environment = {**self._environment, **self._placement.secrets(client), **_lease_scratch(running)}
         process = Process(client, until_end_of_input(*program), environment, log=log)
         self.processes[client] = [running.enter_context(process)]
 
@@ -141,6 +140,13 @@ def start_functions(
     router.subscribe(StorageQueue(name, host, _QUEUE))
     router.timer(host, "/admin/functions/on_timer", period)
     return [host]
+
+
+def _lease_scratch(running: ExitStack) -> dict[str, str]:
+    """Return the variables that keep a party's copies of its data, and gunicorn's socket, in one leased folder."""
+    folder = running.enter_context(private_scratch())
+    running.callback(delete_abandoned, scratch_root(folder))  # a killed client may have had its own `scratch`
+    return dict.fromkeys(("TMPDIR", "FEDBUCKET_SCRATCH", "XDG_RUNTIME_DIR"), str(folder))
 
 
 def _find_model_cache() -> str:

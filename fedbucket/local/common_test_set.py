@@ -4,6 +4,7 @@ from fedbucket.client.data import data_source
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.visible import visible
+from fedbucket.runs.downloads import lease_downloads
 from fedbucket.runs.folder import FederationFolder, RunFolder
 from fedbucket.tables.file_section import format_declaration
 from fedbucket.tables.fitness import assess
@@ -15,7 +16,7 @@ def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None
     local = federation.local
     if local.test is None:
         return None
-    source = data_source(federation.path, local.test, run.data)
+    source = data_source(federation.path, local.test, lease_downloads(run))
     return Source.of(source, local.file) if local.file else source
 
 

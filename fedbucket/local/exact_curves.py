@@ -6,6 +6,7 @@ from numpy.typing import NDArray
 from fedbucket.learners.evaluation.figures import CalibrationBin, Evaluation
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.plans import sum_kind_of
+from fedbucket.runs.downloads import lease_downloads
 from fedbucket.runs.folder import FederationFolder, RunFolder
 from fedbucket.runs.table_models import read_file_model
 from fedbucket.tables.columns import join_columns
@@ -24,7 +25,7 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
         SiteAccess(
             client,
             federation.client_folder,
-            run.data,
+            lease_downloads(run, client),
             state=run.state(name),
             holdout_key=run.trial_holdout_key(name, settings),
             shares_memory=True,

@@ -22,6 +22,7 @@ from fedbucket.learners.sums.scale import warn_of_samples
 from fedbucket.local.common_test_set import open_test_source, refuse_unfit_test
 from fedbucket.local.own_baselines import OwnScores, score_own_models, score_pooled_boosting
 from fedbucket.results.scores import Scores, ScoresBySet
+from fedbucket.runs.downloads import lease_downloads
 from fedbucket.runs.folder import FederationFolder, RunFolder
 
 log = logging.getLogger(__name__)
@@ -175,7 +176,7 @@ class LocalSites:
         access = SiteAccess(
             federation.clients[client],
             federation.client_folder,
-            self._run.data,
+            lease_downloads(self._run, federation.clients[client]),
             kept_bytes,
             clock=time.monotonic,
             state=self._run.state(client),

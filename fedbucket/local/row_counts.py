@@ -7,6 +7,7 @@ from fedbucket.client import consent
 from fedbucket.client.data import client_source
 from fedbucket.learners.flow_results import describe_flow, read_absences
 from fedbucket.results.intervals import around
+from fedbucket.runs.downloads import lease_downloads
 from fedbucket.runs.folder import FederationFolder, RunFolder
 from fedbucket.tables.columns import read_split
 
@@ -18,7 +19,9 @@ def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) 
     if settings.table is None or settings.uses_sums or tasks != {"table"}:
         return {}
     for client in federation.clients.values():
-        split = read_split(client_source(federation.client_folder, client, run.data), settings.table)
+        split = read_split(
+            client_source(federation.client_folder, client, lease_downloads(run, client)), settings.table
+        )
         used = min(len(split.training), settings.declared(client.id).examples)
         counts.update(split.left_out._asdict())
         counts.update(undeclared=len(split.training) - used, used=used, held_out=len(split.held_out))

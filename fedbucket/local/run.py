@@ -35,6 +35,7 @@ from fedbucket.local.simulator import Simulator
 from fedbucket.operations.retention import list_working_files, remove_files
 from fedbucket.operations.start import describe_learned_columns
 from fedbucket.report.study_notices import list_launch_notices
+from fedbucket.runs.downloads import lease_downloads
 from fedbucket.runs.folder import FederationFolder, RunFolder, read_folder
 from fedbucket.runs.journal import read_rounds
 from fedbucket.runs.lock import lock_run
@@ -130,7 +131,7 @@ def _deleting_blocks(folder: FederationFolder, run: RunFolder) -> Iterator[None]
     finally:
         close_clusters()
         for client in folder.clients.values():
-            blocks = ClientBlocks(client, run.data)
+            blocks = ClientBlocks(client, lease_downloads(run, client))
             for study in blocks.list_studies():
                 blocks.delete(study)
 

@@ -2,7 +2,6 @@
 
 import logging
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from fedbucket.aggregator import rounds
 from fedbucket.aggregator.studies import propose
@@ -19,6 +18,7 @@ from fedbucket.exchange.settings.releases import required_version
 from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
 from fedbucket.exchange.weights.file import open_weights
+from fedbucket.files import private_scratch
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.plans import describe_plan
 
@@ -120,7 +120,7 @@ def first_model_with(settings: FederationSettings, carried: bytes | None) -> byt
     """Return global model 0 of a built-in model, with this content of its `init_file` if it has one."""
     if carried is None:
         return first_model(None, settings)
-    with TemporaryDirectory() as folder:
+    with private_scratch() as folder:
         file = Path(folder, kind_of(settings).init_file or "init")
         file.write_bytes(carried)
         return first_model(None, settings, file)

@@ -1,14 +1,13 @@
 """The rules of `fedbucket export`: what each format needs of a run, and which files it writes."""
 
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from fedbucket.exchange.errors import RequestError, RunStopped
 from fedbucket.exchange.keys import consortium_of
 from fedbucket.exchange.model_file import PERSONALIZED
 from fedbucket.exchange.public import newest_model
 from fedbucket.exchange.weights import layout
-from fedbucket.files import replacing
+from fedbucket.files import private_scratch, replacing
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.models.table_model import TableModel
 from fedbucket.report.ending import explain_no_answer, never_started
@@ -109,11 +108,11 @@ def export_metrics(found: Recorded, model: bytes, form: str, out: str | None) ->
     """
     has_model = not never_started(found.run)
     if form == "mlflow":
-        with TemporaryDirectory() as files:
+        with private_scratch() as files:
             if has_model:
-                (Path(files) / "model.safetensors").write_bytes(model)
-            export.write_data(found.result.data, Path(files))
-            return export.to_mlflow(found, Path(files), out)
+                (files / "model.safetensors").write_bytes(model)
+            export.write_data(found.result.data, files)
+            return export.to_mlflow(found, files, out)
     folder = Path(str(out))
     folder.mkdir(parents=True, exist_ok=True)
     export.FORMATS[form](found, folder)

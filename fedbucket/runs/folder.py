@@ -143,11 +143,6 @@ class RunFolder:
         return self.private / "accounting.txt"
 
     @property
-    def data(self) -> Path:
-        """The folder for data that are downloaded from buckets."""
-        return self.path / "data"
-
-    @property
     def parent(self) -> PrunableStore:
         return ParentBucket(self.path / "buckets" / "parent", self.private)
 

@@ -8,6 +8,7 @@ from fcntl import LOCK_NB, LOCK_SH, flock
 from fedbucket.exchange.errors import RunStopped
 from fedbucket.exchange.stores.file import TEMPORARY
 from fedbucket.runs.bucket import RunBucket
+from fedbucket.runs.downloads import release_downloads
 from fedbucket.runs.folder import RunFolder
 
 _LOCK_FILE = ".running"
@@ -18,7 +19,7 @@ _LOCK_TIMEOUT = 1  # seconds; longer than `is_interrupted` ever holds the lock
 def lock_run(run: RunFolder) -> Iterator[None]:
     """Lock the run's folder, and remove the files that an earlier process left half written.
 
-    The operating system releases the lock when its process dies.
+    The operating system releases the lock when its process dies. The run's downloads are deleted afterwards.
 
     Raises:
         RunStopped: another process holds the lock.
@@ -32,7 +33,10 @@ def lock_run(run: RunFolder) -> Iterator[None]:
             for folder in run.path.glob("buckets/*"):
                 boot_time = time.time() - time.monotonic()
                 RunBucket(folder).recover(boot_time)
-            yield
+            try:
+                yield
+            finally:
+                release_downloads(run)
     except Timeout as error:
         raise RunStopped(f"{run.path}: another process runs this federation; wait for it, or end it") from error
 

@@ -19,7 +19,6 @@ import statsmodels.formula.api as smf
 
 import fedbucket
 from fedbucket.exchange.errors import FedbucketError
-from fedbucket.files import private_scratch
 from fedbucket.interactive.arguments import list_options
 from fedbucket.interactive.creation import ModelOptions
 from fedbucket.interactive.study import DelayedStream
@@ -135,7 +134,7 @@ def test_an_error_names_the_argument_and_leaves_no_file(frame, scratch, argument
     with pytest.raises(FedbucketError, match=message) as caught:
         fedbucket.new(frame, **{"site": "hospital", "target": "died"} | arguments)
     assert not re.search(f" --|{scratch}", str(caught.value))
-    assert list(scratch.iterdir()) == []
+    assert list(scratch.glob("*/*")) == []
 
 
 def test_every_option_of_the_commands_is_a_typed_and_documented_argument(frame):
@@ -155,15 +154,15 @@ def test_notices_are_warnings_at_the_line_of_the_caller(frame):
 
 def test_no_copy_of_the_rows_outlasts_a_call(frame, scratch):
     study = fedbucket.new(frame, model="glm", **EXACT)
-    assert list(scratch.iterdir()) == []
+    assert list(scratch.glob("*/*")) == []
     run = study.run()
-    (kept,) = scratch.iterdir()
+    (kept,) = scratch.glob("*/*")
     assert kept.stat().st_mode & 0o077 == 0
     assert list(kept.rglob("*.parquet")) == []
     assert "all rows are on this machine, and no real budget is charged" in run.result.privacy
     del run
     gc.collect()
-    assert [*scratch.iterdir(), *Path().iterdir()] == []
+    assert [*scratch.glob("*/*"), *Path().iterdir()] == []
     study.save("draft")
     assert [each.name for each in Path("draft").iterdir()] == ["federation.toml"]
     study.save("whole", rows=True)
@@ -171,16 +170,6 @@ def test_no_copy_of_the_rows_outlasts_a_call(frame, scratch):
     assert fedbucket.run("whole", simulate=True).result.answer
     with pytest.raises(FedbucketError, match="expected a new folder"):
         study.run(out="runs/study")
-
-
-def test_the_files_of_a_killed_process_are_deleted_and_those_in_use_are_not(scratch):
-    abandoned = scratch / "fedbucket-scratch-killed"
-    abandoned.mkdir()
-    (abandoned / "rows").touch()
-    with private_scratch() as used:
-        (used / "rows").touch()
-        with private_scratch():
-            assert list(scratch.glob("*/rows")) == [used / "rows"]
 
 
 def test_a_notebook_shows_the_answer_its_table_and_figure_and_text_as_text(frame):

@@ -6,6 +6,7 @@ import subprocess
 import time
 import uuid
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from tests.support.patience import PATIENCE
@@ -19,7 +20,10 @@ class Emulating:
         self._log = folder / f"{self._mark}.log"
         with self._log.open("w") as log:
             environment = {**environment, "EMULATING": self._mark}
-            self.process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
+            heed = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)  # a script's background job ignores it
+            self.process = subprocess.Popen(
+                command, cwd=folder, env=environment, stdout=log, stderr=log, preexec_fn=heed
+            )
 
     def __enter__(self):
         return self

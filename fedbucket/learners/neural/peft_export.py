@@ -6,7 +6,6 @@ from contextlib import contextmanager
 from functools import lru_cache, partial
 from importlib import import_module
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
@@ -16,6 +15,7 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.model_file import PERSONALIZED, PRIVACY
 from fedbucket.exchange.settings.train import BatchNormChoice
 from fedbucket.exchange.weights import layout
+from fedbucket.files import private_scratch
 from fedbucket.learners.neural.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.peft_base import (
     build_plain_base,
@@ -30,6 +30,7 @@ from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.weights import arrays_of, floating
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.tasks.normalisation import GROUPS
+from fedbucket.tables.blocks.scratch import staging_folder
 
 _TRIAL_STEP = 0.05  # sd of the change that stands in for training: a new adapter often has no effect at all
 
@@ -54,8 +55,7 @@ def save_adapter(
     others = {name: each for name, each in module.state_dict().items() if name in kept}
     others = {name: each for name, each in others.items() if not name.startswith(adapted.prefix)}
     folder.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(prefix=".fedbucket-", dir=folder) as name, _quiet():  # which only its owner can enter
-        scratch = Path(name)
+    with staging_folder(folder) as scratch, _quiet():  # which only its owner can enter
         if _write_and_compare(task, adapted, scratch):
             with task.blamed("saving the base"):
                 save_base(build_trained_base(task, adapted), scratch, folder)
@@ -81,8 +81,8 @@ def warn_of_failing_export(task: Task, batch_norm: BatchNormChoice | None = None
             if weight.requires_grad:
                 weight.add_(torch.randn_like(weight), alpha=_TRIAL_STEP)
     try:
-        with TemporaryDirectory() as scratch, _quiet():
-            _write_and_compare(task, find_adapted(task, module), Path(scratch))
+        with private_scratch() as scratch, _quiet():
+            _write_and_compare(task, find_adapted(task, module), scratch)
     except TaskError as error:
         return (f"`export --to peft` will refuse this model after training: {error}",)
     return ()

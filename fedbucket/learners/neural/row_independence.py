@@ -9,7 +9,6 @@ import logging
 import math
 import re
 import shutil
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -22,9 +21,11 @@ from numpy.typing import NDArray
 
 from fedbucket.exchange.errors import FedbucketError, TaskError, UnsupportedModel
 from fedbucket.exchange.notices import Notice
+from fedbucket.files import private_scratch
 from fedbucket.learners.neural.collation import collate_examples, tensors_of_task
 from fedbucket.learners.neural.structures import list_tensors
 from fedbucket.learners.neural.task import Task
+from fedbucket.tables.sources import scratch_of
 
 log = logging.getLogger(__name__)
 
@@ -95,12 +96,12 @@ def _describe(task: Task, source: str, moved: Moved) -> Notice | None:
 
 def _try_extracts(task: Task, source: str) -> Moved:
     moved: Moved = None
-    with _trying() as folder:
+    with _trying(source) as folder:
         moved = _moved(task, Path(source), folder)
     if moved in ("values", "split"):
         return moved
     for size in (_ROWS, _MOST_ROWS):
-        with _trying() as folder:
+        with _trying(source) as folder:
             has_moved = _moves_split(task, Path(source), folder, size)
             if has_moved is not None:
                 return "split" if has_moved else moved
@@ -116,13 +117,13 @@ def _has_validation(task: Task, source: str) -> bool:
 
 
 @contextmanager
-def _trying() -> Iterator[Path]:
+def _trying(source: str) -> Iterator[Path]:
     """Yield a folder for extracts. A task that cannot read them is not judged."""
-    try:
-        with tempfile.TemporaryDirectory() as folder:
-            yield Path(folder)
-    except (FedbucketError, ImportError, OSError, TypeError, ValueError) as error:
-        log.info("row independence was not checked: %s", error)
+    with private_scratch(scratch_of(source)) as folder:
+        try:
+            yield folder
+        except (FedbucketError, ImportError, OSError, TypeError, ValueError) as error:
+            log.info("row independence was not checked: %s", error)
 
 
 def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | None:

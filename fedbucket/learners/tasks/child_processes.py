@@ -8,11 +8,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from types import ModuleType
 from typing import NamedTuple
 
 from fedbucket.exchange.settings import Table
+from fedbucket.files import private_scratch
 from fedbucket.learners.tasks.code import TaskSource
 
 
@@ -41,15 +41,15 @@ def share_with_children(task: ImportedTask | None) -> Iterator[None]:
     sys.modules.update(task.modules)  # a later load has the same names, and a class is sent to a child by its name
     source, table = task.source, task.table.to_bytes() if task.table else None
     arguments = (str(source.path.absolute()), source.code, dict(source.others), source.is_approved, table)
-    with TemporaryDirectory(prefix="fedbucket-") as folder:
+    with private_scratch() as folder:
         code = f"from {__name__} import import_task\nimport_task(*{arguments!a})\n"
-        (Path(folder) / f"{task.package}.py").write_text(code, encoding="ascii")
-        sys.path.append(folder)
+        (folder / f"{task.package}.py").write_text(code, encoding="ascii")
+        sys.path.append(str(folder))
         try:
             yield
         finally:
-            sys.path[:] = [entry for entry in sys.path if entry != folder]
-            sys.path_importer_cache.pop(folder, None)
+            sys.path[:] = [entry for entry in sys.path if entry != str(folder)]
+            sys.path_importer_cache.pop(str(folder), None)
 
 
 def import_task(path: str, code: bytes, others: dict[str, bytes], is_approved: bool, table: bytes | None) -> None:

@@ -2,9 +2,11 @@
 
 Every process that uses a folder holds a shared lock on it, and the last one deletes it. The operating system releases
 the locks of a process that dies, so a folder without a lock is the remains of a crash, unless it is marked as kept.
+A folder elsewhere has a note in the default root, so that the next command finds it without any settings.
 """
 
 import errno
+import hashlib
 import os
 import shutil
 import stat
@@ -12,7 +14,7 @@ import tempfile
 import time
 import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 from uuid import uuid4
@@ -25,6 +27,9 @@ with suppress(ImportError):  # on Windows, the command line must still start, to
 VARIABLE = "FEDBUCKET_SCRATCH"
 
 _IN_USE, _WRITING, _KEPT = "in-use.lock", "writing.lock", "kept"
+_NOTE_PREFIX = "elsewhere-"
+_STAGING_PREFIX = ".fedbucket-staging-"
+_NAME_LENGTH = 12  # hexadecimal digits; a folder may hold a socket, whose path has at most 104 bytes
 _KEPT_SECONDS = 7 * 86_400  # after which the folder of a client that never came back is deleted
 _OTHER_FOLDER = f"name another folder with `scratch` in client.toml or with {VARIABLE}"
 
@@ -58,6 +63,7 @@ class Lease:
             self._lock = _lock_for_use(self.path)
             (self.path / _KEPT).unlink(missing_ok=True)
         self._release = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), False)
+        _note_location(self.path)
 
     def keep(self) -> None:
         """Leave the folder to a later process if this one releases it in good order."""
@@ -78,13 +84,31 @@ class Lease:
 
 @contextmanager
 def temporary_folder(root: Path) -> Iterator[Path]:
-    """Yield a new private folder. It is deleted afterwards or, after a crash, by the next user of `root`."""
-    lease = Lease(root, uuid4().hex)
+    """Yield a new private folder. It is deleted afterwards or, after a crash, by the next command."""
+    lease = Lease(root, _draw_name())
     try:
         (lease.path / "files").mkdir(0o700)
         yield lease.path / "files"
     finally:
+        shutil.rmtree(lease.path / "files", ignore_errors=True)  # also if a fork still shares the lock
         lease.release()
+
+
+@contextmanager
+def staging_folder(parent: Path) -> Iterator[Path]:
+    """Yield a folder as `temporary_folder` does, but in `parent`, so that a file can be renamed into its place."""
+    for earlier in parent.glob(f"{_STAGING_PREFIX}*"):
+        _delete_if_own(earlier)
+    folder = parent / f"{_STAGING_PREFIX}{_draw_name()}"
+    with ExitStack() as stack:
+        stack.callback(_forget_location, folder)
+        folder.mkdir(0o700)
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        with suppress(OSError):  # where nothing can be locked, no folder is taken for abandoned either
+            stack.enter_context(_lock_for_use(folder))
+            _note_location(folder)
+        (folder / "files").mkdir(0o700)
+        yield folder / "files"
 
 
 def open_private(path: Path) -> BinaryIO:
@@ -102,8 +126,11 @@ def list_folders(root: Path, prefix: str = "") -> list[Path]:
 
 def delete_abandoned(root: Path) -> None:
     """Delete what crashed processes have left."""
-    for folder in list_folders(root):
-        _delete_if_unused(folder)
+    for path in list_folders(root):
+        if path.name.startswith(_NOTE_PREFIX) and not path.is_dir():
+            _follow_note(path)
+        else:
+            _delete_if_unused(path)
 
 
 def empty_folder(folder: Path) -> None:
@@ -137,6 +164,45 @@ def explaining_disk_errors(root: Path) -> Iterator[None]:
         ) from error
 
 
+def _draw_name() -> str:
+    return uuid4().hex[:_NAME_LENGTH]
+
+
+def _locate_note(folder: Path) -> Path:
+    return scratch_root() / f"{_NOTE_PREFIX}{hashlib.sha256(bytes(folder.absolute())).hexdigest()}"
+
+
+def _note_location(folder: Path) -> None:
+    """Record a folder outside the default root. Without that, only the next user of its parent would delete it."""
+    with suppress(OSError):
+        note = _locate_note(folder)
+        note.parent.mkdir(0o700, exist_ok=True)
+        if note.parent != folder.parent and _is_private(note.parent):
+            note.touch(0o600)
+            note.write_bytes(bytes(folder.absolute()))
+
+
+def _follow_note(note: Path) -> None:
+    with suppress(OSError):
+        folder = Path(os.fsdecode(note.read_bytes()))
+        if _locate_note(folder).name == note.name:  # otherwise the note is incomplete
+            _delete_if_own(folder)
+            _forget_location(folder)
+
+
+def _forget_location(folder: Path) -> None:
+    with suppress(OSError):
+        if not folder.exists():
+            _locate_note(folder).unlink()
+
+
+def _delete_if_own(folder: Path) -> None:
+    """Delete an unused folder in a place where others may have put a link, or a folder of theirs."""
+    with suppress(OSError):
+        if _is_private(folder):
+            _delete_if_unused(folder)
+
+
 def _is_private(root: Path) -> bool:
     status = root.lstat()
     return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o077
@@ -167,6 +233,7 @@ def _release(folder: Path, lock: BinaryIO, process: int, is_kept: bool) -> None:
         if is_kept and _list_contents(folder):
             (folder / _KEPT).touch(0o600)
     _delete_if_unused(folder)
+    _forget_location(folder)
 
 
 def _delete_if_unused(folder: Path) -> None:

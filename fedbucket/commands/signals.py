@@ -1,0 +1,67 @@
+"""How commands end on signals. Only commands install handlers, and a signal that is ignored stays ignored."""
+
+import atexit
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import FrameType
+
+_ENDING = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]  # Windows lacks one
+_SIGNALLED = 128  # a shell reports this plus the number of the signal that ended a program
+
+
+def handle_signal(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
+    """Install a handler, unless the signal is ignored, as SIGHUP is under `nohup`."""
+    if signal.getsignal(number) != signal.SIG_IGN:
+        signal.signal(number, handler)
+
+
+@contextmanager
+def unwinding_on_signals(exits_like_ctrl_c: bool) -> Iterator[None]:
+    """Raise KeyboardInterrupt on SIGTERM and SIGHUP too, so that every copy of rows is deleted on the way out.
+
+    Args:
+        exits_like_ctrl_c: keep the command's own exit status, instead of 143 or 129.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield  # the signals belong to the program that started this thread
+        return
+    process = os.getpid()
+    received: list[int] = []
+
+    def interrupt(number: int, _frame: FrameType | None) -> None:
+        if os.getpid() != process:  # a fork must not unwind its parent's blocks
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        elif not _is_unwinding():  # a closing terminal sends SIGHUP twice
+            received.append(number)
+            raise KeyboardInterrupt
+
+    before = {number: signal.getsignal(number) for number in _ENDING}
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if before[number] == signal.SIG_DFL:
+            signal.signal(number, interrupt)
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+        if received and not exits_like_ctrl_c:
+            raise SystemExit(_SIGNALLED + received[0])
+
+
+def ignore_further_signals() -> None:
+    """Keep a second signal from spoiling the exit status, or the last deletions, of a command that is ending."""
+    for number in _ENDING:
+        signal.signal(number, signal.SIG_IGN)
+        atexit.register(signal.signal, number, signal.SIG_IGN)  # `unwinding_on_signals` restores the handlers
+
+
+def _is_unwinding() -> bool:
+    error = sys.exception()
+    while error is not None and not isinstance(error, KeyboardInterrupt):
+        error = error.__context__
+    return error is not None
