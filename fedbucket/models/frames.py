@@ -17,7 +17,7 @@ from fedbucket.tables.cells import number
 from fedbucket.tables.parsing import parse_raw
 from fedbucket.tables.raw import RawColumn, count_days, typed_text
 from fedbucket.tables.reading import Block
-from fedbucket.tables.sources import RawBlock
+from fedbucket.tables.sources import RawBlock, tidy_names
 
 _ROWS = 50_000  # of a block
 
@@ -64,11 +64,11 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
         whole = pyarrow.table(frame)
         frame = dict(zip(whole.column_names, whole.columns, strict=True))
     elif hasattr(frame, "reset_index") and hasattr(frame, "columns"):  # a named index counts as a column
-        frame = frame.reset_index([name for name in frame.index.names if name in table.inputs and name not in frame])
+        frame = frame.reset_index([name for name in frame.index.names if name is not None and name not in frame])
     if not hasattr(frame, "keys"):
         raise TaskError(f"expected a data frame or a dict of columns, got {type(frame).__name__}")
     labels = list(frame.keys())
-    names = [str(label).strip() for label in labels]
+    names = _name_columns(table, labels)
     if missing := [name for name in table.inputs if name not in names]:
         raise TaskError(f"the data frame lacks columns that the model needs: {', '.join(map(repr, missing))}")
     if twice := [name for name in table.inputs if names.count(name) > 1]:
@@ -79,6 +79,14 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
     ]:
         raise TaskError(f"expected a sequence of values for {single[0]!r}, got a single value: put it in a list")
     return {name: _list_values(values) for name, values in columns.items()}
+
+
+def _name_columns(table: Table, labels: list[Any]) -> list[str]:
+    """Return each column's name as the model spells it. A column with exactly that name takes precedence."""
+    names = [str(label).strip() for label in labels]
+    absent = sorted(set(table.inputs) - set(names))
+    spellings = dict(zip(tidy_names(absent), absent, strict=True))
+    return [spellings.get(tidy, name) for name, tidy in zip(names, tidy_names(labels), strict=True)]
 
 
 def _list_values(values: Any) -> Any:

@@ -1,6 +1,6 @@
 """A site's table of `[table] version = 2`: one file of any supported format, or a folder of shards or images."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -135,9 +135,19 @@ def open_file(path: Path, declared: FileFormat) -> RawTable:
     else:
         openers = {"workbook": workbooks.open_workbook, "statistical": workbooks.open_statistical}
         table = openers.get(kind, open_delimited)(path, declared)
-    if len(table.names) > MAX_COLUMNS:
-        raise LimitExceeded(f"{path}: expected at most {MAX_COLUMNS:,} columns, got {len(table.names):,}: export fewer")
-    return replace(table, names=[tidy_text(name) or unnamed(place) for place, name in enumerate(table.names, start=1)])
+    require_readable_width(path, len(table.names))
+    return replace(table, names=tidy_names(table.names))
+
+
+def require_readable_width(source: str | Path, columns: int) -> None:
+    """Raise LimitExceeded for a file or a data frame with more columns than can be read."""
+    if columns > MAX_COLUMNS:
+        raise LimitExceeded(f"{source}: expected at most {MAX_COLUMNS:,} columns, got {columns:,}: export fewer")
+
+
+def tidy_names(labels: Iterable[object]) -> list[str]:
+    """Return the names by which a study knows the columns of a file or a data frame."""
+    return [tidy_text(str(label)) or unnamed(place) for place, label in enumerate(labels, start=1)]
 
 
 def _partitions(folder: Path, shard: Path) -> dict[str, str]:

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::UserWarni
 
 ROWS = 1237
 WITHOUT_SITE = 13
-AGE = "age"
+AGE = "Age\n(years)"  # as a spreadsheet wraps a heading
 
 
 @pytest.fixture
