@@ -231,7 +231,7 @@ def test_the_client_imports_torch_only_to_check_a_device() -> None:
 
 
 def test_nothing_is_ever_pickled() -> None:
-    assert outside((), PICKLES) == []
+    assert outside(("tests/compatibility/", "tests/interactive/"), PICKLES) == []  # users pickle estimators
 
 
 def test_nothing_but_the_retention_command_removes_an_object() -> None:
@@ -377,6 +377,7 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.extraction.columns",
         "fedbucket.extraction.database",
         "fedbucket.extraction.extract",
+        "fedbucket.extraction.privileges",
         "fedbucket.extraction.session",
         "fedbucket.extraction.special_values",
         "fedbucket.extraction.statements",
