@@ -1,6 +1,8 @@
 """Rounds by files. `fetch` records in private state which global model it handed out, and `submit` answers that one."""
 
 import time
+from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
 
 from fedbucket.connection.connection import Connection, Round
@@ -9,7 +11,7 @@ from fedbucket.exchange.documents import Document, sha256
 from fedbucket.exchange.errors import InvalidTensorFile, NotFound, RoundClosed
 from fedbucket.exchange.settings import Sha256
 from fedbucket.exchange.stores import ObjectInfo, put
-from fedbucket.learners.tasks.initial_weights import read_weight_file
+from fedbucket.learners.tasks.weight_file import open_weight_file
 
 _CLOCK_SLACK = 2.0  # seconds; some stores and file systems keep only whole ones
 
@@ -40,21 +42,28 @@ def submit_file(connection: Connection, path: Path) -> bool:
     if not records:
         raise NotFound(f"no round of {connection.study} was fetched: run `fedbucket client fetch`, and train its model")
     fetched = FetchedModel.from_bytes(connection.state.read(records[-1].key), records[-1].key)
-    try:
-        weights, metadata = read_weight_file(path)
-    except InvalidTensorFile as error:
-        raise InvalidTensorFile(f"{path}: expected a safetensors or .npz file: {error}. Nothing was sent") from error
-    names_other_round = metadata.get("federation") == connection.study and metadata.get("round") not in (
-        None,
-        str(fetched.round),
-    )
+    with ExitStack() as stack:
+        try:
+            weights = stack.enter_context(open_weight_file(path))
+        except InvalidTensorFile as error:
+            raise InvalidTensorFile(
+                f"{path}: expected a safetensors or .npz file: {error}. Nothing was sent"
+            ) from error
+        _refuse_stale_file(path, weights.metadata, fetched, records)
+        return connection.submit(fetched.round, fetched.model_sha256, weights)
+
+
+def _refuse_stale_file(
+    path: Path, metadata: Mapping[str, str], fetched: FetchedModel, records: list[ObjectInfo]
+) -> None:
+    names_study = metadata.get("federation") == fetched.federation
+    names_other_round = names_study and metadata.get("round") not in (None, str(fetched.round))
     if names_other_round or (len(records) > 1 and _is_older(path, records[-1])):
         evidence = "its metadata name another round" if names_other_round else "it is older than the last fetch"
         raise RoundClosed(
             f"{path} is stale: {evidence}. Expected weights that were trained from global model {fetched.round}: "
             "train the fetched model, and write the file again. Nothing was charged or sent"
         )
-    return connection.submit(fetched.round, fetched.model_sha256, weights)
 
 
 def _is_older(path: Path, record: ObjectInfo) -> bool:

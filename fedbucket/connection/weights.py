@@ -12,9 +12,10 @@ from numpy.typing import NDArray
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.errors import InvalidTensorFile, TaskError
 from fedbucket.exchange.weights import layout
 from fedbucket.files import replacing
+from fedbucket.learners.tasks.weight_file import WeightFile
 from fedbucket.wording import some
 
 log = logging.getLogger(__name__)
@@ -68,6 +69,8 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
         TaskError: the floating-point tensors are not those of the global model or, without privacy, are not finite.
     """
     before = {name: array for name, array in layout.load(assignment.model).items() if array.dtype.kind == "f"}
+    if isinstance(tensors, WeightFile):
+        tensors = _read_expected(tensors, before)
     after = _select_floating(tensors)
     _require_same_tensors(after, before)
     with np.errstate(all="ignore"):  # the mechanism replaces an update that is not finite by zero
@@ -76,6 +79,15 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
         if assignment.mechanism is None and assignment.settings.secure_aggregation is None:
             return Learned({}, weights=after)
         return Learned({name: np.asarray(np.subtract(after[name], before[name], dtype=np.float64)) for name in before})
+
+
+def _read_expected(file: WeightFile, expected: Arrays) -> Arrays:
+    """Return the global model's tensors from a file, once its headers fit. A small archive can expand to any size."""
+    _require_same_tensors(_select_floating(file.outline), expected)
+    try:
+        return {name: file[name] for name in expected}
+    except InvalidTensorFile as error:
+        raise TaskError(f"the weight file cannot be read: {error}. Nothing was charged or sent") from error
 
 
 def _select_floating(tensors: Mapping[str, Any]) -> Arrays:

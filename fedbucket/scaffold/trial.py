@@ -144,9 +144,10 @@ def draft_trial(
     _require_new(path)
     if isinstance(files, OneTable) and request.reads_images and not getattr(request, "text", None):
         raise RequestError("site" if files.site else "sites", "images are not divided: give one folder per site")
-    found = find_sites(files, scope.person)
+    uses_all_columns = scope.columns is None and not request.reads_images
+    found = find_sites(files, scope.person, uses_all_columns)
     clients = {name: name if found.ids else str(table) for name, table in found.tables.items()}
-    with open_tables(found.tables) as sites:
+    with open_tables(found.tables, uses_all_columns) as sites:
         proposal = _propose(sites, request, scope.matched_with(sites.names))
         sources = dict(zip(clients, sites.sources, strict=True))
         checked = {client: _check_site(client, source, proposal.table) for client, source in sources.items()}

@@ -17,6 +17,7 @@ from fedbucket.files import private_scratch
 from fedbucket.tables.sites import Sites
 from fedbucket.tables.sources import Source
 from fedbucket.tables.spill import ScratchTable
+from fedbucket.tables.width import refuse_wide_headers
 from fedbucket.wording import make_id
 
 DATA_FOLDER = "data"
@@ -91,19 +92,30 @@ class TrialSites:
         return str(path) if self.ids else os.path.relpath(path, folder.resolve() / "clients")
 
 
-def find_sites(data: SiteData, person: str | None) -> TrialSites:
-    """Return the sites of files, of named tables, or of one table. `person` is as in `Scope`."""
+def find_sites(data: SiteData, person: str | None, uses_all_columns: bool = False) -> TrialSites:
+    """Return the sites of files, of named tables, or of one table. `person` is as in `Scope`.
+
+    Args:
+        uses_all_columns: as for `open_tables`.
+    """
     if isinstance(data, OneTable):
-        return _divide(data, person)
+        return _divide(data, person, uses_all_columns)
     return _name_sites(data) if isinstance(data, Mapping) else TrialSites(_name_files(data))
 
 
 @contextmanager
-def open_tables(tables: Mapping[str, TableSource]) -> Iterator[Sites]:
-    """Yield the tables as local files. Copies last only for the block, and its errors name the site instead."""
+def open_tables(tables: Mapping[str, TableSource], uses_all_columns: bool = False) -> Iterator[Sites]:
+    """Yield the tables as local files. Copies last only for the block, and its errors name the site instead.
+
+    Args:
+        uses_all_columns: whether a proposal will consider them all. Too many are then refused before a row is read.
+    """
     with private_scratch() as scratch:
         try:
-            yield Sites([_make_local(table, scratch, name) for name, table in tables.items()])
+            files = [_make_local(table, scratch, name) for name, table in tables.items()]
+            if uses_all_columns:
+                refuse_wide_headers(files)
+            yield Sites(files)
         except FedbucketError as error:
             staged = re.compile(re.escape(f"{scratch}{os.sep}") + r"([\w -]+)\.(?:csv|parquet)")
             error.args = (staged.sub(r"\1", str(error)),)
@@ -124,13 +136,13 @@ def _make_local(table: TableSource, scratch: Path, name: str) -> str | Path:
     return data_source(Path(), table, scratch) if isinstance(table, str) else table
 
 
-def _divide(data: OneTable, person: str | None) -> TrialSites:
+def _divide(data: OneTable, person: str | None, uses_all_columns: bool) -> TrialSites:
     from fedbucket.tables.site_split import deal_at_random, divide_by_column  # imports PyArrow
 
     if (data.site is None) == (data.sites is None):
         problem = "expected either the column that names each row's site, or a number of random sites"
         raise RequestError("site", problem, related=["sites"])
-    with open_tables({"the table": data.table}) as whole:
+    with open_tables({"the table": data.table}, uses_all_columns) as whole:
         if data.sites is None:
             division = divide_by_column(whole, str(data.site))
         else:

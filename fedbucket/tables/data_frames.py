@@ -10,14 +10,17 @@ import pyarrow as pa
 from fedbucket.exchange.errors import RequestError
 from fedbucket.tables.raw import typed_text
 from fedbucket.tables.site_split import format_parquet
+from fedbucket.tables.sources import require_readable_width
 
 
 def format_frame(frame: Any, argument: str) -> bytes:
     """Return the file; raises RequestError for `argument` unless it is a data frame with rows."""
     pandas = sys.modules.get("pandas")
     if pandas is not None and isinstance(frame, pandas.DataFrame):
+        require_readable_width(argument, len(frame.columns))
         table = _convert_pandas(frame, argument)
     elif hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema"):
+        require_readable_width(argument, len(frame.schema))
         table = pa.table(frame)
         _refuse_repeated_names(table.column_names, argument)
     else:
@@ -43,7 +46,10 @@ def _convert_pandas(frame: Any, argument: str) -> Any:
     frame.columns = [str(name) for name in frame.columns]
     _refuse_repeated_names(list(frame.columns), argument)
     for name in frame.columns:
-        frame[name] = _make_convertible(frame[name])
+        column = frame[name]
+        convertible = _make_convertible(column)
+        if convertible is not column:  # each assignment takes time in proportion to all columns
+            frame[name] = convertible
     return pa.Table.from_pandas(frame, preserve_index=False)
 
 

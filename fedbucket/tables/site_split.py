@@ -192,8 +192,9 @@ def _load(source: Source, names: Sequence[str]) -> Any:
     """Return the columns as an Arrow table, with the types that the file declares."""
     shards = list_shards(Path(source))
     if shards == [Path(source)] and detect_kind(shards[0]) == "parquet":
+        places = {name: place for place, name in enumerate(read_names(source))}
         with parquet.ParquetFile(source, coerce_int96_timestamp_unit="ms") as file:
-            return file.read().select([read_names(source).index(name) for name in names])
+            return file.read().select([places[name] for name in names])
     blocks = [block.columns for block in read_raw(source, names)]
     if not blocks:
         raise TaskError(f"{source}: expected rows, got only a header")
