@@ -4,7 +4,6 @@ import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from fedbucket.cloud.azure_pip import install_libraries
 from fedbucket.cloud.packaging import choose_variant, describe_excess, package, read_tasks
@@ -12,6 +11,7 @@ from fedbucket.cloud.requirements import list_requirements, pin_file, read_requi
 from fedbucket.cloud.terraform_root import Cloud
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.task_files import MAIN_MODULE, is_task
+from fedbucket.tables.blocks.scratch import staging_folder
 
 # In a root's requirements.txt, these lines mark a deployment with encoders, and install them in a job's image. The
 # pins are those of the package's own requirements, or of the image's constraints.
@@ -104,9 +104,9 @@ def build_package(
             pins = pin_file(cloud, variant)
             libraries = install_libraries(folder / "libraries", pins, announce, declared, has_torch=variant != "tables")
     (folder / "dist").mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(dir=folder / "dist") as unchecked:
+    with staging_folder(folder / "dist") as unchecked:
         options = {"tables": variant == "tables", "encoders": variant == "encoders", "is_idle": has_job}
-        *_, client = package(cloud, Path(unchecked), tasks, libraries, imported, **options)
+        *_, client = package(cloud, unchecked, tasks, libraries, imported, **options)
         excess = describe_excess(client) if cloud == "azure" else None
         if excess is not None:
             raise SettingsError(str(folder), [f"{excess}. Nothing was applied"])
