@@ -72,7 +72,7 @@ def audit_round(
     each, delta, found = (1 + confidence) / 2, mechanism.privacy.delta, None
     single = mechanism.canary_norm is not None
     if not single:
-        log.info("noise is added at every step: there is no single release to test with canaries")
+        log.info("the steps sample their examples: there is no single release to test with canaries")
     elif settings.secure_aggregation is None:
         found = audit(_canaries(mechanism, client, normals), trials, delta, each)
     else:

@@ -84,8 +84,11 @@ class Checkpoint(NamedTuple):
 class Checkpointer(Protocol):
     """The interface through which a training loop uses checkpoints."""
 
-    def with_identity(self, **training: str) -> "Checkpointer":
-        """Return the checkpoints whose identity also includes the fields in `training`."""
+    def with_identity(self, **training: str | Callable[[], str]) -> "Checkpointer":
+        """Return the checkpoints whose identity also includes the fields in `training`.
+
+        A field that is a function is computed only when a checkpoint is read or written.
+        """
 
     def latest(self) -> Checkpoint | None:
         """Return the last checkpoint of this training; None if there is none."""
@@ -100,7 +103,7 @@ class Checkpointer(Protocol):
 
 
 class _NoCheckpoints:
-    def with_identity(self, **training: str) -> Checkpointer:
+    def with_identity(self, **training: str | Callable[[], str]) -> Checkpointer:
         return self
 
     def latest(self) -> None:
@@ -142,12 +145,18 @@ class Checkpoints:
         self._begun = self._saved = begun
         self._is_open = is_open
 
-    def with_identity(self, **training: str) -> "Checkpoints":
+    def with_identity(self, **training: str | Callable[[], str]) -> "Checkpoints":
+        def identify() -> dict[str, str]:
+            identity = dict(self._identity())
+            for name, value in training.items():
+                identity[name] = value() if callable(value) else value
+            return identity
+
         return Checkpoints(
             self._state,
             self._federation,
             self._round,
-            lambda: {**self._identity(), **training},
+            identify,
             self._pace,
             self._begun,
             self._is_open,

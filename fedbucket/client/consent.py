@@ -10,6 +10,7 @@ from fedbucket.exchange.errors import AlreadyExists, ConsentRefused, NotFound
 from fedbucket.exchange.guarantee import if_masks_fail
 from fedbucket.exchange.promise import epsilon_if_masks_fail, promise
 from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.exchange.settings.sampling import compute_sampled_epsilon, list_false_claims
 from fedbucket.exchange.stores import Store, exists
 
 
@@ -127,6 +128,7 @@ def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: 
         )
     if guarantee is None:
         return found
+    found += list_false_claims(settings)
     delta = budget.delta if budget else guarantee.delta
     if agreement.max_epsilon is None:
         found.append(f"max_epsilon is not set; the federation asks for {promise(settings)}")
@@ -149,7 +151,10 @@ def _unmasked_objection(agreement: Agreement, settings: FederationSettings, delt
     guarantee, limit = settings.guarantee, agreement.max_epsilon_if_masks_fail
     if guarantee is None or limit is None or (unmasked := epsilon_if_masks_fail(settings)) is None:
         return None
-    found = guarantee.model_copy(update={"epsilon": unmasked}).epsilon_at(delta)
+    if settings.samples_rounds:
+        found: float | None = compute_sampled_epsilon(settings, delta, masks_fail=True)
+    else:
+        found = guarantee.model_copy(update={"epsilon": unmasked}).epsilon_at(delta)
     if found is not None and found <= limit:
         return None
     return (
@@ -178,7 +183,10 @@ def _epsilon_objection(agreed: float, settings: FederationSettings, delta: float
     assert guarantee is not None, "there is an ε"
     alone = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
     asked = f"privacy.epsilon is {guarantee.epsilon:g} ({guarantee.in_words}){alone}"
-    if (epsilon := guarantee.epsilon_at(delta)) is None:
+    epsilon = guarantee.epsilon_at(delta)
+    if settings.samples_rounds and delta != guarantee.delta:
+        epsilon = compute_sampled_epsilon(settings, delta)
+    if epsilon is None:
         return (
             f"{asked}; {guarantee.title} cannot convert that to the budget's δ = {delta:g}: expected the same δ in both"
         )

@@ -71,4 +71,6 @@ def format_task_study(file: Path, template: Kind | None) -> Iterator[str]:
 def _name_method(settings: FederationSettings) -> str:
     if settings.guarantee is None:
         return "training"
+    if settings.samples_rounds:
+        return f"one private step (a share of {settings.guarantee.round_share:g} of the examples)"
     return "DP-SGD" if settings.guarantee.mechanism == DP_SGD else "one private full-batch step"

@@ -93,8 +93,12 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
         f"guarantee stays ε = {guarantee.epsilon:g} ({guarantee.in_words}) while secure aggregation holds; only the "
         "fallback is weaker. That is normal when a consortium grows."
     )
-    mu = gaussian_mu(before, guarantee.delta) / math.sqrt(noises(derived))
-    if kept := math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100:
-        yield f"To keep the earlier fallback, at the cost of more noise, add --set privacy.epsilon={kept:g}."
+    if derived.samples_rounds:
+        yield "To keep the earlier fallback, lower privacy.epsilon or raise privacy.sampling_probability with --set."
+    else:
+        mu = gaussian_mu(before, guarantee.delta) / math.sqrt(noises(derived))
+        kept = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100
+        if kept:
+            yield f"To keep the earlier fallback, at the cost of more noise, add --set privacy.epsilon={kept:g}."
     if added := [client for client in derived.roster if client not in earlier.roster]:
         yield f"To keep the earlier roster, add {' '.join(f'--without {client}' for client in added)}."

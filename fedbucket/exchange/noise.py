@@ -2,6 +2,7 @@
 
 from fedbucket.exchange.guarantee import gaussian_mu, release_multiplier
 from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.settings.sampling import find_sampled_privacy
 
 
 def noise_sd(settings: FederationSettings, num_examples: int) -> float:
@@ -11,6 +12,10 @@ def noise_sd(settings: FederationSettings, num_examples: int) -> float:
     """
     guarantee = settings.guarantee
     assert guarantee is not None, "only a federation with a guarantee has noise"
-    mu = gaussian_mu(guarantee.epsilon, guarantee.delta)
-    multiplier = release_multiplier(mu, settings.rounds, settings.metrics.noise_multiplier)
+    sampled = find_sampled_privacy(settings)
+    if sampled is not None and sampled.noise_multiplier is not None:
+        multiplier = sampled.noise_multiplier
+    else:
+        mu = gaussian_mu(guarantee.epsilon, guarantee.delta)
+        multiplier = release_multiplier(mu, settings.rounds, settings.metrics.noise_multiplier)
     return float(f"{multiplier * guarantee.sensitivity(settings.train, num_examples):.9g}")

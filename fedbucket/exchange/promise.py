@@ -6,6 +6,7 @@ from typing import NamedTuple
 from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu, if_masks_fail, release_multiplier
 from fedbucket.exchange.masking.numbers import noises
 from fedbucket.exchange.settings import FederationSettings, Guarantee
+from fedbucket.exchange.settings.sampling import find_sampled_privacy
 
 
 class TotalEpsilon(NamedTuple):
@@ -32,6 +33,9 @@ def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
     guarantee, metric = settings.guarantee, settings.metrics.noise_multiplier
     if guarantee is None or not settings.shares_noise:
         return None
+    sampled = find_sampled_privacy(settings)
+    if sampled is not None:
+        return sampled.epsilon_if_masks_fail
     if settings.uses_sums:  # the shares of all rounds add up to μ²
         return gaussian_epsilon(
             math.sqrt(noises(settings)) * gaussian_mu(guarantee.epsilon, guarantee.delta), guarantee.delta

@@ -64,7 +64,7 @@ def _describe_combined_cost(settings: FederationSettings, sites: int) -> str:
     total = state_total_epsilon(settings)
     if total is None:
         return "Intervals can then be too narrow."
-    if settings.privacy.mechanism == "dp-sgd":
+    if settings.privacy.mechanism == "dp-sgd" or settings.samples_rounds:
         return "The stated ε does not hold for them."
     combined = combine_epsilon(total.epsilon, total.delta, sites, settings.secure_aggregation is not None)
     unit = "person" if settings.protects_persons else "person with one row at each site"

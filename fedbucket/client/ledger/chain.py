@@ -49,12 +49,18 @@ class GaussianCharge(Document):
 
 
 class SampledCharge(Document):
-    """Steps of DP-SGD: `accounting.SampledSteps`."""
+    """Steps of DP-SGD, or a sampled round: `accounting.SampledSteps`.
+
+    Attributes:
+        shared_by: the number of clients that share the noise. It is stored beside the chain (`shared_noise`), because
+            earlier versions refuse an entry with a further field.
+    """
 
     kind: Literal["sampled-steps"] = "sampled-steps"
     sampling_probability: Annotated[float, Field(gt=0, le=1)]
     noise_multiplier: Positive
     steps: Count
+    shared_by: Count = Field(1, exclude=True)
 
 
 Charged = GaussianCharge | SampledCharge

@@ -95,8 +95,10 @@ def charged(event: PrivacyEvent) -> Charged:
     match event:
         case GaussianRelease(multiplier, shared_by):
             return GaussianCharge(noise_multiplier=multiplier, shared_by=shared_by)
-        case SampledSteps(rate, multiplier, steps):
-            return SampledCharge(sampling_probability=rate, noise_multiplier=multiplier, steps=steps)
+        case SampledSteps(rate, multiplier, steps, shared_by):
+            return SampledCharge(
+                sampling_probability=rate, noise_multiplier=multiplier, steps=steps, shared_by=shared_by
+            )
 
 
 def _event(event: Charged) -> PrivacyEvent:
@@ -104,4 +106,4 @@ def _event(event: Charged) -> PrivacyEvent:
         case GaussianCharge():
             return GaussianRelease(event.noise_multiplier, event.shared_by)
         case SampledCharge():
-            return SampledSteps(event.sampling_probability, event.noise_multiplier, event.steps)
+            return SampledSteps(event.sampling_probability, event.noise_multiplier, event.steps, event.shared_by)

@@ -30,6 +30,7 @@ from fedbucket.client.ledger.rules import (
     refuse_other_release,
     refuse_other_unit,
 )
+from fedbucket.client.ledger.shared_noise import apply_shared_noise, note_shared_noise
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import AlreadyExists, InvalidDocument, LedgerError, SecondCohort
 from fedbucket.exchange.settings import Budget
@@ -89,6 +90,7 @@ class Ledger:
             raise LedgerError(f"the privacy ledger under {prefix} in {self.state.url} is missing entries; restore it")
         try:
             chain = read_chain(list(found.values()), list(found))
+            apply_shared_noise(chain, self._dataset, self.entries)
         except InvalidDocument as error:
             raise LedgerError(f"the privacy ledger under {prefix} in {self.state.url} was changed: {error}") from error
         self.entries.chains[prefix] = found, chain
@@ -111,13 +113,15 @@ class Ledger:
         """Charge a round, once, if the budget allows, and return the SHA-256 of its entry.
 
         Raises:
-            BudgetExceeded: the charge would exceed `budget`; nothing was written.
+            BudgetExceeded: the charge would exceed `budget`; nothing was charged.
             LedgerError: the ledger is missing or broken, or has another unit or adjacency than the budget.
         """
+        note_shared_noise(self.state, self._dataset, spending)
         return self._append(lambda chain: self._next(chain, budget, spending))
 
     def restore(self, spending: Spending) -> None:
         """Charge a round that may have been released, unless it is charged. No budget can refuse what has happened."""
+        note_shared_noise(self.state, self._dataset, spending)
         restored = replace(spending, mechanism=RESTORED)
         self._append(
             lambda chain: chain.charge_of(spending.settings_sha256, spending.round) or charge_for(restored, chain.last)
@@ -198,6 +202,7 @@ class Ledger:
             planned = [charge_for(each, chain.last) for each in spendings]
             unpaid = [each for each in planned if chain.charge_of(each.settings_sha256, each.round) is None]
             check_budget(budget, [*chain.charges.values(), *chain.reserved_charges(), *unpaid])
+            note_shared_noise(self.state, self._dataset, spendings[0])
             return reservation_for(planned)
 
         self._append(decide)

@@ -30,7 +30,7 @@ class NoiseLevel:
     Attributes:
         noise: the expected L2 norm of the noise in the average: √d·√(Σ n_k² s_k²)/Σ n_k over all K clients, and about
             √(K/N) times that if a round samples N of them.
-        signal: the largest possible L2 norm of one client's update.
+        signal: the largest possible L2 norm of one client's update; in sampled rounds, at the expected sample size.
     """
 
     noise: float
@@ -51,7 +51,7 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
         weight = 1 if getattr(settings.strategy, "weights", None) == "uniform" else entry.examples
         squares, total, signal = squares + (weight * noise_sd) ** 2, total + weight, bound
     few = len(settings.client) / settings.asked
-    return NoiseLevel(math.sqrt(few * dimension * squares) / total, signal)
+    return NoiseLevel(math.sqrt(few * dimension * squares) / total, signal * settings.guarantee.round_share)
 
 
 def describe_noise(settings: FederationSettings, dimension: int) -> str | None:
@@ -81,8 +81,8 @@ def describe_site_noise(settings: FederationSettings, dimension: int) -> str:
     ratio = float(f"{level.noise / level.signal:.2g}")
     return (
         f"Hiding one whole site among {settings.asked} adds noise of about {level.noise / math.sqrt(dimension):.2g} to "
-        f"every weight in every round: {ratio:,g} times the norm of the largest update. A task protects single "
-        "examples with far less noise."
+        f"every weight in every round: {ratio:,g} times the norm of the largest update. Protecting single "
+        "examples (`new --protect example`) needs far less noise."
     )
 
 
@@ -98,7 +98,7 @@ def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[No
         return []
     if not _can_learn(settings, level):
         return [_describe_excess_noise(settings, dimension)]
-    if settings.is_external and level.noise > level.signal:  # no metric would show the damage
+    if _submits_weights(settings) and level.noise > level.signal:  # no metric would show the damage
         return [Notice("excess-noise", "The model will be noisy.", describe_site_noise(settings, dimension))]
     return []
 
@@ -109,9 +109,13 @@ def judge_noise(settings: FederationSettings, dimension: int) -> list[Notice]:
     is_drowned = level is not None and not _can_learn(settings, level)
     verdict = "The training added almost only noise." if is_drowned else "The model is noisy: test it before use."
     notices = list_noise_warnings(settings, dimension)
-    if notices and settings.is_external:
+    if notices and _submits_weights(settings):
         return [Notice("excess-noise", verdict, describe_site_noise(settings, dimension))]
     return [Notice("excess-noise", verdict, remedy=notice.remedy) for notice in notices]
+
+
+def _submits_weights(settings: FederationSettings) -> bool:
+    return settings.is_external and not settings.protects_examples
 
 
 def _can_learn(settings: FederationSettings, found: NoiseLevel) -> bool:

@@ -11,6 +11,7 @@ from fedbucket.exchange.errors import ConsentRefused, InvalidDocument
 from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu, in_words
 from fedbucket.exchange.promise import state_total_epsilon
 from fedbucket.exchange.settings import Budget, Count, FederationName, FederationSettings, Identifier, Sha256
+from fedbucket.exchange.settings.sampling import compute_sampled_epsilon, list_false_claims
 from fedbucket.exchange.stores import Store, exists
 
 
@@ -120,6 +121,12 @@ def check_mechanism(member: Member, settings: FederationSettings) -> None:
             f"{settings.name} {found}, and {member.id} accepts only {list(accepted)} (`mechanisms` in [[consortium]] "
             "of client.toml). Nothing was sent: decline the study with the code `privacy`, or change that setting"
         )
+    false_claims = "; ".join(list_false_claims(settings))
+    if false_claims:
+        raise ConsentRefused(
+            f"{settings.name} understates its privacy cost: {false_claims}. Nothing was sent: decline the study with "
+            "the code `privacy`"
+        )
     _check_fallback(member, settings)
 
 
@@ -129,7 +136,10 @@ def _check_fallback(member: Member, settings: FederationSettings) -> None:
     if limit is None or guarantee is None or total is None or total.if_masks_fail is None:
         return
     delta = (select_table(member.client.settings, settings).budget or guarantee).delta
-    unmasked = gaussian_epsilon(gaussian_mu(total.if_masks_fail, total.delta), delta)
+    if settings.samples_rounds:
+        unmasked = compute_sampled_epsilon(settings, delta, masks_fail=True)
+    else:
+        unmasked = gaussian_epsilon(gaussian_mu(total.if_masks_fail, total.delta), delta)
     if unmasked > limit:
         raise ConsentRefused(
             f"if secure aggregation fails, {settings.name} has ε = {unmasked:.4g} "

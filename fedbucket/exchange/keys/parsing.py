@@ -28,6 +28,7 @@ _FIELD_PATTERNS = {
     "study": IDENTIFIER,
     "table": IDENTIFIER,
     "name": FEDERATION_OR_STUDY,
+    "settings_sha256": "[0-9a-f]{64}",
 }
 _ANSWER_SUFFIX = "|".join(map(re.escape, ANSWER_SUFFIXES.values()))
 

@@ -111,6 +111,15 @@ class DisjointSets(BaseKey):
     name: str
 
 
+@dataclass(frozen=True, order=True)
+class SharedNoise(BaseKey):
+    """Beside a ledger's chain: how many clients share the noise of the sampled rounds with these settings."""
+
+    pattern = "ledger/{dataset}.notes/{settings_sha256}.shared-noise.json"
+    dataset: str
+    settings_sha256: str
+
+
 PrivateStateKey = (
     Agreed
     | Release
@@ -123,6 +132,7 @@ PrivateStateKey = (
     | LedgerEntry
     | WithoutDp
     | DisjointSets
+    | SharedNoise
 )
 
 

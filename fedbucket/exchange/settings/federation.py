@@ -24,6 +24,7 @@ from fedbucket.exchange.settings.fields import (
 from fedbucket.exchange.settings.models import MODELS, SUM_MODELS
 from fedbucket.exchange.settings.pairs import count_pair_rounds
 from fedbucket.exchange.settings.privacy import Guarantee, Privacy
+from fedbucket.exchange.settings.sampling import find_sampled_privacy, list_sampling_conflicts
 from fedbucket.exchange.settings.secure_aggregation import SecureAggregation
 from fedbucket.exchange.settings.strategy import FedAvg, Strategy
 from fedbucket.exchange.settings.study import StudySettings
@@ -127,6 +128,7 @@ class FederationSettings(Message):
                 f"{sample}"
             )
         yield from _study_conflicts(self)
+        yield from list_sampling_conflicts(self)
         conflicts = list(list_external_conflicts(self)) if self.is_external else []
         if conflicts:
             yield from conflicts
@@ -173,6 +175,16 @@ class FederationSettings(Message):
     def is_external(self) -> bool:
         """Whether the clients' own code trains, through `fedbucket.connect` or `fedbucket client submit`."""
         return self.trainer == EXTERNAL
+
+    @property
+    def protects_examples(self) -> bool:
+        """Whether the unit of the guarantee is one example."""
+        return self.guarantee is not None and self.guarantee.unit == "example"
+
+    @property
+    def samples_rounds(self) -> bool:
+        """Whether each round takes one step on a secret sample of the examples (`exchange.settings.sampling`)."""
+        return find_sampled_privacy(self) is not None
 
     @property
     def shares_noise(self) -> bool:

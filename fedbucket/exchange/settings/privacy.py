@@ -20,7 +20,7 @@ from fedbucket.exchange.sensitivity import (
     one_step_sensitivity,
     softmax_sensitivity,
 )
-from fedbucket.exchange.settings.fields import Positive, Share
+from fedbucket.exchange.settings.fields import Positive, Share, absent_unless_used
 from fedbucket.exchange.settings.train import TrainSettings
 
 Unit = Literal["example", "person", "client"]
@@ -51,6 +51,11 @@ class Guarantee(Document, ABC):
     """ε of all rounds together, for one client's data."""
     delta: Share
     clip_norm: Positive
+
+    @property
+    def round_share(self) -> float:
+        """The probability that an example takes part in a round of one step; 1 unless rounds are sampled."""
+        return 1.0
 
     @property
     def noises_accuracy(self) -> bool:
@@ -152,6 +157,12 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
     """t, the time for which the process runs. With θ = 1, e^(−θt) = 0.78 of the difference remains."""
     debias: Literal["exact", "none", "optimal"] = "exact"
     """The factor applied to the release: 1/a, 1 or a*/a. ε does not depend on it."""
+    sampling_probability: Share | None = Field(None, exclude_if=absent_unless_used)
+    """The probability that an example takes part in a round; None for all examples in every round."""
+    noise_multiplier: Annotated[float, Field(ge=0.2, le=1e6)] | None = Field(None, exclude_if=absent_unless_used)
+    """With sampling: z of a round. The parent has no accountant, so the settings state it and each client checks it."""
+    epsilon_if_masks_fail: Positive | None = Field(None, exclude_if=absent_unless_used)
+    """With sampling and secure aggregation: ε under one client's share of the noise. Each client checks it too."""
 
     @model_validator(mode="before")
     @classmethod
@@ -159,6 +170,10 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
         if isinstance(values, dict) and "adjacency" not in values:
             return values | {"adjacency": "replace-one" if values.get("unit") == "client" else "add-or-remove"}
         return values
+
+    @property
+    def round_share(self) -> float:
+        return self.sampling_probability or 1.0
 
     @property
     def noises_accuracy(self) -> bool:
@@ -173,6 +188,8 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
         return self.debias == "exact"
 
     def epsilon_at(self, delta: float) -> float | None:
+        if self.sampling_probability is not None:
+            return super().epsilon_at(delta)
         if delta == self.delta:
             return self.epsilon
         try:
@@ -181,10 +198,14 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
             return None
 
     def epsilon_together(self, units: int) -> float | None:
+        if self.sampling_probability is not None:
+            return None
         # Group privacy: k units are protected by kμ-GDP (Dong, Roth, Su 2019, theorem 2.14).
         return gaussian_epsilon(units * gaussian_mu(self.epsilon, self.delta), self.delta)
 
     def epsilon_after(self, share: float) -> float | None:
+        if self.sampling_probability is not None:
+            return None
         # All rounds spend equally, and the squares of their μ add up (Dong, Roth, Su 2019, corollary 3.3).
         return gaussian_epsilon(sqrt(share) * gaussian_mu(self.epsilon, self.delta), self.delta)
 
@@ -216,6 +237,8 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
     def update_bound(self, train: TrainSettings) -> float:
         if self.unit == "client":
             return self.clip_norm
+        if self.sampling_probability is not None:  # the sum is divided by q·n, and a sample may hold all n examples
+            return train.learning_rate * self.clip_norm / self.sampling_probability
         return (
             train.learning_rate
             * train.local_epochs
@@ -226,7 +249,8 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
         if self.unit == "client":
             return client_sensitivity(self.clip_norm)
         if train.local_epochs == 1:
-            return one_step_sensitivity(train.learning_rate, self.clip_norm, num_examples, self.adjacency)
+            full_batch = one_step_sensitivity(train.learning_rate, self.clip_norm, num_examples, self.adjacency)
+            return full_batch / self.round_share
         return softmax_sensitivity(train.learning_rate, train.local_epochs, num_examples, self.adjacency)
 
 

@@ -5,8 +5,9 @@ import re
 import tomllib
 from collections.abc import Mapping
 from copy import deepcopy
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from pydantic import ValidationError
 
@@ -25,6 +26,13 @@ from fedbucket.exchange.settings.optional_masks import (
 )
 from fedbucket.exchange.settings.parent import ParentSettings
 from fedbucket.exchange.settings.regression import resolve_site_effects
+from fedbucket.exchange.settings.sampling import (
+    CALIBRATED,
+    calibrate_rounds,
+    drop_calibration,
+    list_false_claims,
+    list_stale_figures,
+)
 
 _Settings = TypeVar("_Settings", bound=Document)
 
@@ -64,6 +72,7 @@ def read_changed_federation(path: Path, changes: Mapping[str, Any]) -> tuple[Fed
 
 def _validate_changed(content: dict[str, Any], changes: Mapping[str, Any], source: str) -> FederationSettings:
     content = deepcopy(content)
+    drop_calibration(content)
     for name, value in changes.items():
         apply_change(content, name, value, source)
     return validate(FederationSettings, content, source)
@@ -113,8 +122,46 @@ def validate(kind: type[_Settings], content: Mapping[str, Any], source: str, tex
     Args:
         text: the TOML that the content was read from, if any, for line numbers in messages.
     """
-    if kind is FederationSettings:
-        content = resolve_site_effects(with_unused_training(without_markers(content, source)))
+    if kind is not FederationSettings:
+        return _validate_document(kind, content, source, text)
+    content = resolve_site_effects(with_unused_training(without_markers(content, source)))
+    settings = _validate_document(FederationSettings, _with_calibration(content, source, text), source, text)
+    _check_calibration(settings, source)
+    return cast(_Settings, settings)
+
+
+def _with_calibration(content: Mapping[str, Any], source: str, text: str | None) -> Mapping[str, Any]:
+    """Return the content of a federation.toml, with the noise of sampled rounds filled in if it is left out."""
+    privacy = content.get("privacy")
+    if not isinstance(privacy, dict) or privacy.get("mechanism") != "ornstein-uhlenbeck":
+        return content
+    share = privacy.get("sampling_probability")
+    if share is None or "noise_multiplier" in privacy:
+        return content
+    if share == 1:  # all examples, which the settings express by leaving it out
+        return {**content, "privacy": privacy | {"sampling_probability": None}}
+    placeholders = dict.fromkeys(CALIBRATED, 1.0)
+    draft = _validate_document(FederationSettings, {**content, "privacy": privacy | placeholders}, source, text)
+    if find_spec("dp_accounting") is None:
+        problem = "privacy.sampling_probability: computing its noise needs dp-accounting: install the extra `tables`"
+        raise SettingsError(source, [problem])
+    try:
+        return {**content, "privacy": privacy | calibrate_rounds(draft, share)}
+    except ValueError as error:
+        raise SettingsError(source, [f"privacy.{error}"]) from error
+
+
+def _check_calibration(settings: FederationSettings, source: str) -> None:
+    """Raise SettingsError if the noise of sampled rounds does not fit. Without an accountant, only clients check."""
+    if not settings.samples_rounds or find_spec("dp_accounting") is None:
+        return
+    mistakes = list(list_false_claims(settings)) or list(list_stale_figures(settings))
+    if mistakes:
+        remedy = f"Remove {' and '.join(CALIBRATED)} from [privacy], and they are computed again"
+        raise SettingsError(source, [f"{mistakes[0]}. {remedy}"])
+
+
+def _validate_document(kind: type[_Settings], content: Mapping[str, Any], source: str, text: str | None) -> _Settings:
     try:
         # Go through JSON, so that TOML and JSON settings get the same strict type checks.
         as_json = json.dumps(content, default=_plain)

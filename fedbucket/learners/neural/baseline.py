@@ -33,7 +33,7 @@ class TimeLimit:
         self._end = clock() + seconds
         self.is_over = False
 
-    def with_identity(self, **_: str) -> Checkpointer:
+    def with_identity(self, **_: object) -> Checkpointer:
         return self
 
     def latest(self) -> None:

@@ -7,6 +7,7 @@ import random  # noqa: TID251 - only its state is set, for the task's own code
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,11 +16,12 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import Dataset
 
-from fedbucket.client.checkpoints import Checkpointer
+from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.mechanisms import Difference, Mechanism
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
 from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.slots import draw_round_slots
 from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.neural.collation import tensors_of_task
@@ -29,7 +31,6 @@ from fedbucket.learners.neural.object_graph import PLAIN_TYPES, walk_objects
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.lazy_rows import Divide, LazyRows
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
-from fedbucket.learners.neural.per_example.slots import enough_slots, random_slots
 from fedbucket.learners.neural.per_example.supported_layers import (
     refuse_batch_statistics,
     start_training,
@@ -163,21 +164,31 @@ def _train_full_batch(mechanism: OrnsteinUhlenbeckMechanism, module: Module, exa
             declared=declared,
             saves=examples.saves,
         )
+    share = mechanism.privacy.round_share
     return one_step(
         module,
         examples.loss,
         inputs,
         targets,
-        learning_rate=train.learning_rate,
+        learning_rate=train.learning_rate / share,  # divides by the expected size of the sample, never by the real one
         clip_norm=mechanism.privacy.clip_norm,
         declared_examples=declared,
-        slots=random_slots(len(inputs), enough_slots(declared), examples.uniforms),
+        slots=draw_round_slots(len(inputs), declared, share, examples.uniforms),
         micro_batch=examples.micro_batch,
-        # If a sum resumed on other rows than it started with, a row that moved could count twice.
-        saves=examples.saves.with_identity(data_sha256=examples.sha256 or digest_rows(inputs, targets)),
+        saves=_bind_checkpoints_to_rows(examples, is_sampled=share < 1),
         own=examples.own,
         divide=examples.divide,
     )
+
+
+def _bind_checkpoints_to_rows(examples: Examples, *, is_sampled: bool) -> Checkpointer:
+    """Return checkpoints that resume only on the same rows. Otherwise a row that moved could count twice."""
+    if examples.saves is NO_CHECKPOINTS:
+        return NO_CHECKPOINTS
+    digest_all = partial(digest_rows, examples.inputs, examples.targets)
+    if is_sampled:  # reading all rows can cost more than the step, so that waits until a checkpoint needs it
+        return examples.saves.with_identity(data_sha256=examples.sha256 or digest_all)
+    return examples.saves.with_identity(data_sha256=examples.sha256 or digest_all())
 
 
 def digest_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> str:

@@ -61,11 +61,15 @@ class RoundTimer:
             return RoundTime(seconds + per_row * _count(rows) * train.local_epochs, [])
         sum_rows = partial(self._sum, module, own)
         is_general = sum_rows(_spread(rows, min(_FIRST_ROWS, declared)))  # which computes no empty slots
-        if isinstance(privacy, DpSgdPrivacy):
-            steps = count_steps(train.local_epochs, privacy.sampling_probability)
-            slots = enough_slots(declared, privacy.sampling_probability)
+        if isinstance(privacy, DpSgdPrivacy) or self.settings.samples_rounds:
+            share = privacy.round_share
+            steps = 1
+            if isinstance(privacy, DpSgdPrivacy):
+                share = privacy.sampling_probability
+                steps = count_steps(train.local_epochs, share)
+            slots = enough_slots(declared, share)
             if is_general:
-                slots = ceil(privacy.sampling_probability * _count(rows))
+                slots = ceil(share * _count(rows))
             step = slots * self._time_per_row(sum_rows, rows, slots) + self._time_noise(module)
             return RoundTime(seconds + steps * step, [])
         reading = _count(rows) * self._time_per_row(self._digest, rows, _count(rows))
@@ -87,7 +91,7 @@ class RoundTimer:
                 f"of {self.client.time_limit} s or more: use a job, your own hardware or DP-SGD"
             )
         if step * self.settings.rounds > _LONG_STUDY:
-            notes.append('every round is a pass over all rows; privacy.mechanism = "dp-sgd" needs fewer passes')
+            notes.append("every round is a pass over all rows; privacy.sampling_probability = 0.1 takes a tenth")
         return notes
 
     def _time_per_row(self, work: Callable[[Dataset[Any]], object], rows: Dataset[Any], most: int) -> float:

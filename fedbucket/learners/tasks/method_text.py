@@ -32,6 +32,8 @@ def describe_training(settings: FederationSettings) -> Iterator[str]:
     yield f"We trained {model} by {strategy}, in up to {count(settings.rounds, 'round')}{sample}."
     yield from _describe_server_optimizer(settings)
     yield _describe_local_training(settings)
+    if settings.is_external and settings.protects_examples:
+        yield "Each site supplied the model and its examples from its own script, which the study did not record."
     if train.gradient_clip is not None and not settings.is_external:
         yield f"The gradient of each step was clipped to an L2 norm of {short(train.gradient_clip)}."
     if not settings.is_external:
@@ -66,10 +68,15 @@ def _describe_server_optimizer(settings: FederationSettings) -> Iterator[str]:
 
 
 def _describe_local_training(settings: FederationSettings) -> str:
-    if settings.is_external:
+    if settings.is_external and not settings.protects_examples:
         return "Each site trained with its own code, which the study did not record."
     train, probability = settings.train, getattr(settings.privacy, "sampling_probability", None)
     rate = f"a learning rate of {short(train.learning_rate)}"
+    if probability is not None and settings.samples_rounds:
+        return (
+            "In each round, every site took one gradient step on a secret Poisson sample of its training examples, "
+            f"with a sampling probability of {short(probability)} and {rate}."
+        )
     if probability is not None:
         batches = f"Poisson batches with a sampling probability of {short(probability)}"
     else:

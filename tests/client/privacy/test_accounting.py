@@ -15,6 +15,7 @@ from fedbucket.client.privacy.accounting import (
     compose,
     epsilon,
 )
+from fedbucket.exchange import sampled_loss
 from fedbucket.exchange.guarantee import gaussian_delta, gaussian_epsilon
 
 
@@ -205,10 +206,10 @@ def test_what_one_process_has_found_out_another_reads(tmp_path: Path, monkeypatc
     accounting.share_accountant_cache(tmp_path / "accounting.txt")
     try:
         found = epsilon([event], 1e-5)
-        accounting._pld_epsilon.cache_clear()
-        monkeypatch.setattr(accounting, "_composed", lambda *_: pytest.fail("it was found out before"))
+        sampled_loss.pld_epsilon.cache_clear()
+        monkeypatch.setattr(sampled_loss, "_composed", lambda *_: pytest.fail("it was found out before"))
         assert epsilon([event], 1e-5) == found
         (tmp_path / "accounting.txt").write_text("torn")
-        assert accounting._file_cache.find("torn") is None
+        assert sampled_loss._file_cache.find("torn") is None
     finally:
-        accounting._file_cache.path = None
+        sampled_loss._file_cache.path = None

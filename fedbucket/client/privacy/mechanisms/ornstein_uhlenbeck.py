@@ -2,12 +2,12 @@
 
 import logging
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
-from fedbucket.client.privacy.accounting import SAFETY_FACTOR, GaussianRelease, PrivacyEvent
+from fedbucket.client.privacy.accounting import SAFETY_FACTOR, GaussianRelease, PrivacyEvent, SampledSteps
 from fedbucket.client.privacy.clipping import clip_l2
 from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitivity, release, release_tensors
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism
@@ -25,10 +25,15 @@ def make_ornstein_uhlenbeck(
     settings: FederationSettings, privacy: OrnsteinUhlenbeckPrivacy, client: str
 ) -> "OrnsteinUhlenbeckMechanism":
     """Return the mechanism of `client`; raises ValueError if none exists for these settings."""
-    mu = gaussian_mu(privacy.epsilon, privacy.delta) / SAFETY_FACTOR
-    multiplier = release_multiplier(mu, settings.rounds, settings.metrics.noise_multiplier)
+    shared_by = noises(settings) if settings.secure_aggregation else 1
+    event: PrivacyEvent
+    if privacy.noise_multiplier is not None:  # `client.consent` checks it with the accountant
+        event = SampledSteps(privacy.round_share, privacy.noise_multiplier, steps=1, shared_by=shared_by)
+    else:
+        mu = gaussian_mu(privacy.epsilon, privacy.delta) / SAFETY_FACTOR
+        multiplier = release_multiplier(mu, settings.rounds, settings.metrics.noise_multiplier)
+        event = GaussianRelease(multiplier, shared_by)
     sensitivity = privacy.sensitivity(settings.train, settings.declared(client).examples)
-    event = GaussianRelease(multiplier, noises(settings) if settings.secure_aggregation else 1)
     return OrnsteinUhlenbeckMechanism(settings, privacy, client, sensitivity, event)
 
 
@@ -37,7 +42,6 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
     """A round that adds noise once, to the whole update."""
 
     privacy: OrnsteinUhlenbeckPrivacy
-    event: GaussianRelease
 
     def check(self, dimension: int, largest: float = math.inf) -> None:
         if self.settings.secure_aggregation is not None:
@@ -99,7 +103,19 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         return self.privacy.update_bound(self.settings.train)
 
     @property
-    def canary_norm(self) -> float:
+    def whole_step(self) -> "OrnsteinUhlenbeckMechanism":
+        return replace(self, privacy=self.privacy.model_copy(update={"sampling_probability": None}))
+
+    @property
+    def statement(self) -> dict[str, Any]:
+        if self.privacy.sampling_probability is None:
+            return super().statement
+        return super().statement | {"sampling_probability": self.privacy.sampling_probability}
+
+    @property
+    def canary_norm(self) -> float | None:
+        if self.privacy.sampling_probability is not None:
+            return None  # a canary that is added to the release would bypass the sample
         if self.privacy.unit == "client":
             return self.privacy.clip_norm
         return self.sensitivity / (2 if self.privacy.adjacency == "replace-one" else 1)
@@ -122,5 +138,5 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             process,
             dimension=dimension,
             clients=self.settings.asked,
-            update_bound=self.update_bound,
+            update_bound=self.update_bound * self.privacy.round_share,  # that of a sample of the expected size
         )

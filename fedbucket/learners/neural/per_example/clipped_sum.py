@@ -27,6 +27,7 @@ from torch import Tensor, nn
 from torch.func import vjp, vmap
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
+from fedbucket.client.privacy.slots import rounding as rounding
 from fedbucket.exchange.checks import count, positive
 from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.learners.neural.per_example import float32_sum as narrow
@@ -74,24 +75,6 @@ def warn_of_zeros(non_finite: int, examples: int, error: BaseException | None = 
         log.warning("%d of %d examples count as 0. The last error was %r", non_finite, examples, error)
     elif non_finite:
         log.warning(_NOT_FINITE, non_finite, examples)
-
-
-def rounding(slots: int, dimension: int) -> float:
-    """Return by what share of C gradients are clipped shorter, so that "at most C" holds for the numbers themselves.
-
-    A float64 sum of S vectors no longer than C is off by less than (S + 8)·2⁻⁵³·SC, in whatever order it is taken, and
-    that of a neighbour by as much (Higham, "Accuracy and Stability of Numerical Algorithms", 2002, section 4.2). A norm
-    over d coordinates is off by less than a share d·2⁻⁵³.
-
-    Raises:
-        ValueError: that is more than half of C, from some 47 million slots on.
-    """
-    found: float = 2.0**-40 + ((slots + 8) ** 2 + dimension) * 2.0**-52
-    if found > 1 / 2:
-        raise ValueError(
-            f"slots: expected at most 47 million, got {slots}: float64 rounding would exceed the effect of one example"
-        )
-    return found
 
 
 class ClippedGradients:

@@ -1,0 +1,78 @@
+"""Notes beside a ledger's chain on how many clients share the noise of a study's sampled rounds.
+
+The spent ε does not depend on that number, but the ε if secure aggregation fails does.
+"""
+
+from typing import TypeVar
+
+from fedbucket.client.ledger.chain import Chain, Charge, ReservedRounds, SampledCharge
+from fedbucket.client.ledger.charges import Spending
+from fedbucket.client.ledger.entries import Entries
+from fedbucket.client.privacy.accounting import SampledSteps
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import Document
+from fedbucket.exchange.errors import InvalidDocument
+from fedbucket.exchange.settings import Count, FederationName, Sha256
+from fedbucket.exchange.stores import Store, put
+
+_MECHANISM = "ornstein-uhlenbeck"  # DP-SGD samples too, but never shares its noise
+
+_Rounds = TypeVar("_Rounds", Charge, ReservedRounds)
+
+
+class SharedNoise(Document):
+    """`ledger/DATASET.notes/DIGEST.shared-noise.json`, stored before a sampled round is charged or reserved."""
+
+    federation: FederationName
+    settings_sha256: Sha256
+    shared_by: Count
+
+
+def note_shared_noise(state: Store, dataset: str, spending: Spending) -> None:
+    """Store the note of a study with sampled rounds, unless it exists."""
+    for event in spending.events:
+        if isinstance(event, SampledSteps) and spending.mechanism == _MECHANISM:
+            digest = spending.settings_sha256
+            note = SharedNoise(federation=spending.federation, settings_sha256=digest, shared_by=event.shared_by)
+            put(state, str(keys.SharedNoise(dataset, digest)), note.to_bytes())
+
+
+def apply_shared_noise(chain: Chain, dataset: str, entries: Entries) -> None:
+    """Give the chain's sampled charges and reservations the number of clients in their notes.
+
+    Raises:
+        InvalidDocument: the note of a charge is lost or damaged, so the ε if secure aggregation fails would be too low.
+    """
+    charges = {digest: charge for digest, charge in chain.charges.items() if _is_sampled(charge)}
+    reservations = [reserved for reserved in chain.reservations.values() if any(map(_is_sampled, reserved.rounds))]
+    if not charges and not reservations:
+        return
+    shared_by = _read_notes(dataset, entries)
+    for digest, charge in charges.items():
+        if charge.settings_sha256 in shared_by:
+            chain.charges[digest] = _with_sharing(charge, shared_by[charge.settings_sha256])
+        elif charge.mechanism == _MECHANISM:
+            raise InvalidDocument(f"{keys.SharedNoise(dataset, charge.settings_sha256)} is missing; restore it")
+    for reservation in reservations:
+        clients = shared_by.get(reservation.settings_sha256, 1)
+        rounds = tuple(_with_sharing(reserved, clients) for reserved in reservation.rounds)
+        chain.reservations[reservation.settings_sha256] = reservation.model_copy(update={"rounds": rounds})
+
+
+def _read_notes(dataset: str, entries: Entries) -> dict[str, int]:
+    """Return the number of clients that share the noise, by the digest of a study's settings."""
+    shared_by = {}
+    for key, content in entries.under(keys.SharedNoise.prefix(dataset=dataset)).items():
+        if isinstance(keys.parse(key), keys.SharedNoise):
+            note = SharedNoise.from_bytes(content, key)
+            shared_by[note.settings_sha256] = note.shared_by
+    return shared_by
+
+
+def _is_sampled(rounds: Charge | ReservedRounds) -> bool:
+    return any(isinstance(event, SampledCharge) for event in rounds.events)
+
+
+def _with_sharing(rounds: _Rounds, shared_by: int) -> _Rounds:
+    events = tuple(event.model_copy(update={"shared_by": shared_by}) for event in rounds.events)
+    return rounds.model_copy(update={"events": events})
