@@ -55,7 +55,7 @@ def _run_rank(launch: Launch) -> None:
         group = join_ranks(launch, settings, os.environ)
         if launch.rank:
             # torchrun signals all ranks at once, and rank 0 needs the others until its next checkpoint.
-            for number in (signal.SIGTERM, signal.SIGINT):
+            for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
                 handle_signal(number, lambda *_: None)
             with _open_downloads() as data:
                 serve_rank_zero(group, launch, settings, Path.cwd(), data)

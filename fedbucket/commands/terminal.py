@@ -71,17 +71,23 @@ def plain_errors(extra: str | None = None, after: str = "rerun the command to re
 
 
 def heed_sigterm() -> Callable[[], bool]:
-    """Return what tells whether SIGTERM has come; a second one does what the first would have done before."""
-    told, before = Event(), signal.getsignal(signal.SIGTERM)
+    """Return a function that reports whether SIGTERM or SIGHUP has arrived, so that training can save a checkpoint.
 
-    def tell(_signal: int, _frame: FrameType | None) -> None:
-        told.set()
-        signal.signal(signal.SIGTERM, before)
-        with suppress(RuntimeError):  # the signal has interrupted another write to standard error
+    A second SIGTERM goes to the earlier handler. A second SIGHUP does nothing, because a closing terminal sends two.
+    """
+    has_arrived = Event()
+    earlier_handler = signal.getsignal(signal.SIGTERM)
+
+    def on_sigterm(_signal: int, _frame: FrameType | None) -> None:
+        has_arrived.set()
+        signal.signal(signal.SIGTERM, earlier_handler)
+        with suppress(RuntimeError, OSError):  # another write was interrupted, or the terminal has closed
             click.echo(_TOLD_TO_END, err=True)
 
-    handle_signal(signal.SIGTERM, tell)
-    return told.is_set
+    handle_signal(signal.SIGTERM, on_sigterm)
+    if hasattr(signal, "SIGHUP"):  # Windows lacks it
+        handle_signal(signal.SIGHUP, lambda *_: has_arrived.set())
+    return has_arrived.is_set
 
 
 def is_interactive() -> bool:

@@ -179,6 +179,7 @@ def test_only_the_workers_are_limited_to_one_thread_also_after_a_restart(root, t
     try:
         assert dict(os.environ) == before
         cluster.client.restart_workers(list(cluster.client.nthreads())[:1])
+        cluster.client.wait_for_workers(2, timeout=300)
         assert dict(os.environ) == before
         processes = cluster.client.run(os.getpid).values()
         assert [psutil.Process(pid).environ()["MKL_NUM_THREADS"] for pid in processes] == ["1", "1"]

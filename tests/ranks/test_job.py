@@ -200,3 +200,30 @@ def test_gloo_listens_on_loopback_and_torchrun_nowhere(job):
     listeners = select(job, kind="listeners")[0]
     assert set(listeners["own"]) == {"0100007F"}
     assert listeners["torchrun"] == []
+
+
+HANGING_UP = """
+import signal, time
+loads = []
+class Rows(list):
+    def __getitem__(self, index):
+        loads.append(index)  # as in DYING: this load is in the middle of the sum
+        if len(loads) == 380 and os.environ["RANK"] == "1":
+            os.kill(os.getppid(), signal.SIGHUP)
+            time.sleep(2)  # until torchrun has passed it on
+        return super().__getitem__(index)
+def rows(): return Rows(zip(X, Y))
+"""
+
+
+def test_a_hangup_of_torchrun_pauses_the_round_at_a_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setitem(FEDERATIONS, "hangup", (HANGING_UP, ONE_STEP))
+    members = OneMember(tmp_path, ["alder"], budget=20.0)
+    settings = "micro_batch = 16\n" + members.file("alder").read_text() + start_federation(members, "hangup")
+    variables = {"FEDBUCKET_CLIENT": settings, "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "TMPDIR": str(tmp_path)}
+    command = ["nohup", sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"]
+    command += ["--rdzv-conf=store_type=file", "--local-addr=127.0.0.1", "-m", "fedbucket", "client", "job"]
+    folder = members.root / "alder"
+    done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, timeout=PATIENCE)
+    assert b'"outcome": "paused"' in done.stdout
+    assert b"RankLost" not in done.stdout
