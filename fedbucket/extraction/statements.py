@@ -32,6 +32,8 @@ _REFUSED_FUNCTIONS = {
     "DBLINK_EXEC",
     "ENABLE_LOGGING",
     "ENABLE_PROFILING",
+    "CREATE_EXTERNAL_RESOURCE",
+    "DESTROY_EXTERNAL_RESOURCE",
     "JSON_EXECUTE_SERIALIZED_SQL",
     "POSTGRES_EXECUTE",
     "MYSQL_EXECUTE",
@@ -42,6 +44,7 @@ _TSQL_STATEMENTS = re.compile(
     "RECONFIGURE|RESTORE|REVOKE|ROLLBACK|SET|SHUTDOWN|TRIGGER|TRUNCATE|UPDATE|UPDATETEXT|WHILE|WRITETEXT"
 )
 _PLAIN_STRING = re.compile(r"'(?P<quotes>.*)'|\$\$(?P<dollars>.+)\$\$", re.DOTALL)
+_DUCKDB_SPACES = re.compile(r"[\u200b-\u200f\u2060\ufeff]")  # invisible; SQLGlot takes them for letters
 _EXECUTABLE_COMMENT = re.compile(r"/\*M?!")
 _ATTACHED_NUMBER = re.compile(r"^\d[\d.]*(?:E[+-]?\d+)?(?=[A-Z])")  # servers read `1.0INTO` as two tokens
 
@@ -101,6 +104,8 @@ def _tokenize(text: str, backend: str, quoting: Mapping[str, list[str]]) -> Iter
     dialect = Dialect.get(name) or Dialect
     # With COMMANDS, the rest of a statement that SQLGlot cannot parse would become one token.
     tokenizer = type("SessionTokenizer", (dialect.tokenizer_class,), {"COMMANDS": set(), **quoting})
+    if backend == "duckdb":
+        text = _DUCKDB_SPACES.sub(" ", text)
     text += "\n;"  # so that every comment precedes a token
     try:
         tokens = tokenizer(dialect=dialect()).tokenize(text)

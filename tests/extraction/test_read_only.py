@@ -131,6 +131,8 @@ def test_quotes_are_read_as_the_session_reads_them(extract, mariadb, postgresql)
         ("duckdb", "FROM query('FROM enable_logging()')", "ENABLE_LOGGING"),
         ("duckdb", "FROM query('FROM enable_' || 'logging()')", "plain string"),
         ("duckdb", "FROM (SUMMARIZE WITH a AS (COPY t TO 'x.csv') FROM t)", "COPY"),
+        ("duckdb", "WITH a AS\u200b(COPY t TO 'x.csv') FROM t", "COPY"),
+        ("duckdb", "FROM enable_logging\ufeff()", "ENABLE_LOGGING"),
         ("mysql", "# nothing", "none"),
         ("sqlite", "VACUUM INTO 'copy.db'", "VACUUM"),
         ("duckdb", "COPY t TO 'x.csv'", "COPY"),
