@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedbucket.exchange.errors import TaskError
-from fedbucket.tables.detection import detect_header
+from fedbucket.tables.layout import detect_header
 from fedbucket.tables.normalising import name_key
 from fedbucket.tables.sources import Source, declaration_of, read_names
 
