@@ -170,6 +170,8 @@ def _export_xgboost(run: str, federation: str | None, out: str | None) -> Path:
         f"privacy: {model.privacy}",
         *(f"warning: {each}" for each in model.warnings),
     ]
+    if model.table.never_negative:
+        lines.append("warning: XGBoost's format has no floor: raise its negative predictions to 0, as `predict` does.")
     click.echo(visible("\n".join(lines)), err=True)
     return path
 

@@ -46,6 +46,13 @@ class Document(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
 
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        """Give newer fields their defaults, in an estimator that a user has saved with an earlier version."""
+        super().__setstate__(state)
+        for name, field in type(self).model_fields.items():
+            if name not in vars(self) and not field.is_required():
+                vars(self)[name] = field.get_default(call_default_factory=True)
+
     def to_bytes(self) -> bytes:
         """Return the canonical encoding: UTF-8, sorted keys, two spaces of indentation and a final newline."""
         content = self.model_dump(mode="json")

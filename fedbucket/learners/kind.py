@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
+from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.settings import FederationSettings, Table
@@ -148,6 +149,13 @@ class ModelKind(ABC):
             TaskError: this kind has no table model.
             InvalidTensorFile: the tensors do not fit the schema, or are not finite.
         """
+
+    @classmethod
+    def personalize_model(
+        cls, model: "TableModel", own_rows: Any, site: str | None, person: str | None
+    ) -> "TableModel":
+        """Return a loaded model adapted to a site's table, as `TableModel.personalize` specifies it."""
+        raise TaskError(f'a loaded "{model.table.model}" model cannot be personalised')
 
     @classmethod
     def refuse_too_wide(cls, table: Table) -> None:

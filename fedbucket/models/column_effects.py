@@ -14,8 +14,9 @@ class Effect(Document):
         importance: the standard deviation of the effect over the training rows.
         at: the levels of a category, or the points of a curve that is linear between them (dates in ordinal days).
         values: for each of `at`, the effect on each score: the log-odds of the second of two classes, each class's
-            logit, or the target.
-        otherwise: the effect of a missing value, or of any other category; None if a number stands in for it.
+            logit, the target or, under the log link, its logarithm.
+        otherwise: the effect of a missing value, or of any other category; None if a number stands in for it, or if no
+            rows with another category were counted.
     """
 
     column: str

@@ -1,5 +1,6 @@
 """Counts of the cells that a model cannot use as written, over all rows that are scored."""
 
+import re
 from collections import Counter
 from collections.abc import Mapping
 from datetime import date
@@ -18,6 +19,9 @@ from fedbucket.tables.reading import Block
 
 FEWEST_ROWS = 20  # in fewer rows, unusual values may be chance
 _MARGIN = 0.02  # of a learned range, at each end: the ends are noised, and a common value may lie just beyond one
+_LAST_YEAR = 2200  # a later date is a placeholder, or was misread
+_FIRST_YEAR = 1800
+_YEAR_NAME = re.compile(r"(?i)(year|yr)(?![a-z])")
 _NO_WIDTH = 1e-9  # under much noise, a learned range can shrink to the most common value, which reveals no unit
 
 
@@ -48,7 +52,9 @@ class InputCheck:
                 unused = np.flatnonzero(parsed[name] == len(column.levels))
             else:
                 unused = np.flatnonzero(np.isnan(parsed[name]))
-                self._counts[name, "outside"] += self._count_outside(name, parsed[name])
+                is_later = self._find_later(name, parsed[name])
+                self._counts[name, "later"] += self._count_outside(name, parsed[name][is_later])
+                self._counts[name, "outside"] += self._count_outside(name, parsed[name][~is_later])
             if isinstance(cells, ParsedCells):
                 unknown = list(cells.raw.take(unused[~cells.missing[unused]]).texts())
             else:
@@ -96,6 +102,15 @@ class InputCheck:
             heading = f"{source}: most values of a column do not fit the model, probably another unit or format:"
             raise TaskError("\n".join([heading, *problems, f"{remedy}, or score it as it is with {override}."]))
 
+    def _find_later(self, name: str, values: Floats) -> np.ndarray:
+        """Return which values are calendar dates or years after the model's range. Every model in use meets them."""
+        _, high = self._ranges[name]
+        if isinstance(self._table.columns[name], Date):
+            return (values > high) & (values < date(_LAST_YEAR, 1, 1).toordinal())
+        if _YEAR_NAME.search(name) and high > _FIRST_YEAR:
+            return (values > high) & (values < _LAST_YEAR)
+        return np.zeros(len(values), bool)
+
     def _count_outside(self, name: str, values: Floats) -> int:
         low, high = self._ranges[name]
         margin = _MARGIN * (high - low) if self._is_learned else 0.0
@@ -105,6 +120,13 @@ class InputCheck:
         column, counted = self._table.columns[name], f"{name!r}: {self._counts[name, kind]} of {self.rows} values"
         if self.rows == 1:
             counted = f"{name!r} is"
+        if kind == "later":
+            last = format_value(column, self._ranges[name][1])
+            is_extrapolated = self._table.is_regression and getattr(column, "range", None) is None
+            effect = "its trend is extrapolated" if is_extrapolated else "changes since then are not predicted"
+            return f"{counted} later than the model's range (up to {last}): {effect}"
+        if kind == "missing" and name == self._table.exposure_column:
+            return f"{counted} missing: without an exposure there is no prediction"
         if kind == "missing":
             return f"{counted} missing"
         if kind == "outside":

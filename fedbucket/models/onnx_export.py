@@ -168,6 +168,8 @@ def _outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfoProt
         return helper.make_tensor_value_info(name, kind, ["rows", *shape])
 
     if not model.classes:
+        if model.table.never_negative and not model.table.is_regression:
+            scores = graph.op("Where", graph.op("Less", scores, 0.0), 0.0, scores)
         return [output("prediction", graph.op("Squeeze", scores, [1]), TensorProto.DOUBLE)]
     labels = graph.op("Gather", model.classes, graph.op("ArgMax", scores, axis=1, keepdims=0))
     return [

@@ -166,6 +166,22 @@ class TableModel:
         """
         return self
 
+    def personalize(self, own_rows: Any, site: str | None = None, *, person: str | None = None) -> "TableModel":
+        """Return an additive model adapted to one site's rows. The result has no differential privacy.
+
+        Args:
+            own_rows: that site's table, with the target: a frame or a path.
+            site: its name.
+            person: the column that identifies a person, if the study names none.
+
+        Raises:
+            TaskError: it is another kind of model, a column is missing, or there are too few rows.
+
+        Example:
+            model.personalize(frame[frame.hospital == "lyon"], "lyon").predict(new_rows)
+        """
+        raise TaskError("personalize needs a study's own additive model: for PyTorch models, use the command line")
+
     def with_encoder(self, folder: str | Path) -> "TableModel":
         """Return the model that reads its pretrained encoder from a folder; raises TaskError if it has none.
 
@@ -248,10 +264,16 @@ class TableModel:
         if not allow_out_of_range:
             check.refuse_mismatch("the data frame", "allow_out_of_range=True")
         notes = [*check.list_notes(), *list_site_warnings(self, "at_site")]
-        notes += [str(notice) for notice in self.notices if notice.code in self._warned_codes]
+        notes += [reword_commands(str(notice)) for notice in self.notices if notice.code in self._warned_codes]
         if notes:
             warnings.warn("\n".join(notes), stacklevel=3)
         return np.concatenate([np.empty((0, len(self.classes) or 1)), *outputs])
+
+
+def reword_commands(text: str) -> str:
+    """Return a remedy with the model's methods instead of the commands that do the same."""
+    text = text.replace("`fedbucket client personalize`", "`model.personalize(…)`")
+    return text.replace("--client or at_site", "at_site")
 
 
 def list_site_warnings(model: TableModel, how: str) -> list[str]:

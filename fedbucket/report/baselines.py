@@ -20,8 +20,8 @@ _BY_CLIENT_OF_TABLES = (BEST_ALONE, "federated", "personalized", "pooled_boostin
 _BASELINES_OF_TABLES = ("constant", "alone", "alone_boosting", "pooled", "pooled_boosting")
 _MEANS_OF_TABLES = ("federated", "personalized", BEST_ALONE, *reversed(_BASELINES_OF_TABLES))
 _BOOSTING = (
-    "Local-only and pooled models are of the federated model's kind; additive ones have no interactions or site "
-    "effects. Boosting is gradient-boosted trees. The better local model is a site's additive model or its boosting, "
+    "Local-only and pooled models are of the federated model's kind; additive ones have no interactions. "
+    "Boosting is gradient-boosted trees. The better local model is a site's additive model or its boosting, "
     "chosen by cross-validation on its training rows."
 )
 _NEAR_CONSTANT = Notice(

@@ -33,12 +33,14 @@ class CheckedColumn(Document):
 
     Attributes:
         far_outside: those outside the range even when it is widened to powers of ten, or for dates to decades.
+        negative: the negative values of a target that is predicted as never negative.
     """
 
     missing: int = 0
     outside: int = 0
     unreadable: int = 0
     far_outside: int = Field(0, exclude=True)
+    negative: int = Field(0, exclude=True)
 
     def is_mostly_unfit(self, rows: int) -> bool:
         """Return whether most non-missing cells are outside or unreadable, in a table of `rows` rows."""
@@ -155,7 +157,10 @@ class _CellCounts:
         self._totals.update(_count_rows(self._table, block))
         for name, column in self._table.columns.items():
             possible = _find_possible_range(self._table, name)
-            self._invalid[name].update(_count_invalid_cells(column, block[name], self._strays[name], possible))
+            is_amount = name == self._table.target and (self._table.has_log_link or self._table.never_negative)
+            self._invalid[name].update(
+                _count_invalid_cells(column, block[name], self._strays[name], possible, is_amount)
+            )
             if isinstance(column, Category):
                 indices = parse_level_indices(column, block[name])
                 self._levels[name] += np.bincount(indices, minlength=len(column.levels) + 1)
@@ -219,9 +224,17 @@ def _count_rows(table: Table, block: Block) -> Mapping[str, int]:
 
 
 def _count_invalid_cells(
-    column: Numeric | Category | Date, cells: Sequence[str], strays: Counter[str], possible: tuple[float, float] | None
+    column: Numeric | Category | Date,
+    cells: Sequence[str],
+    strays: Counter[str],
+    possible: tuple[float, float] | None,
+    is_amount: bool,
 ) -> dict[str, int]:
-    """Count the missing, outside and unreadable cells, and add the unrecognised texts to `strays`."""
+    """Count the missing, outside and unreadable cells, and add the unrecognised texts to `strays`.
+
+    Args:
+        is_amount: whether negative numbers are counted apart, so that they never make the table unfit.
+    """
     if isinstance(cells, ParsedCells):
         missing = cells.missing
     elif isinstance(column, Category):
@@ -235,7 +248,11 @@ def _count_invalid_cells(
         numbers = parse_values(column, cells)
         low, high = possible or _expected_range(column)
         is_stray = np.isnan(numbers) & ~missing
-        counts = {"outside": int(((numbers < low) | (numbers > high)).sum()), "unreadable": int(is_stray.sum())}
+        counts = {"unreadable": int(is_stray.sum())}
+        if is_amount:
+            counts["negative"] = int((numbers < 0).sum())
+            numbers = numbers[numbers >= 0]
+        counts["outside"] = int(((numbers < low) | (numbers > high)).sum())
         wide_low, wide_high = _widen_range(column, low, high)
         counts["far_outside"] = int(((numbers < wide_low) | (numbers > wide_high)).sum())
     if is_stray.any() and len(strays) < _MAX_STRAYS:

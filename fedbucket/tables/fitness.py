@@ -18,6 +18,7 @@ from fedbucket.tables.file_section import column_heading, toml_value
 from fedbucket.tables.sources import Source, declaration_of
 from fedbucket.tables.streaming import needs_streaming
 from fedbucket.tables.survey import Survey
+from fedbucket.wording import count
 
 FREQUENT = 20  # rows from which an unknown category no longer counts as rare
 _OUTNUMBERED = 10  # an unknown class with this many times the rows of an agreed one is probably another spelling of it
@@ -56,6 +57,8 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
     detection, checked = detect_and_check(Source.of(source, given), table, holdout_key=holdout_key)
     problems = list_format_problems(detection, checked)
     notes = [f"{name!r} {note} in {column_heading(name)}" for name, note in detection.notes.items()]
+    if table.target in checked.columns:
+        notes += describe_negative_amounts(table, checked.columns[table.target].negative)
     losses = dict(list_losses(checked, table))
     refused = losses
     if is_private:
@@ -73,6 +76,14 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
     ]
     is_new = detection.declared.model_dump() != given.model_dump()
     return Fitness(checked, problems, notes, detection.declared if is_new else None)
+
+
+def describe_negative_amounts(table: Table, rows: int) -> list[str]:
+    """Return a note for the site's own people on so many negative targets; none if there are none."""
+    if not rows:
+        return []
+    effect = "which the log link counts as 0" if table.has_log_link else "but the model predicts none"
+    return [f"{table.target!r} has {count(rows, 'negative value')}, {effect}"]
 
 
 def list_format_problems(detection: Detection, checked: Checked) -> list[str]:

@@ -28,6 +28,9 @@ TABLES = {
     "statistics by group": table_of(INPUTS, model="statistics", baseline={"by": "ward"}),
 }
 TABLES |= {f"{name}, method 2": table.model_copy(update={"method": 2}) for name, table in TABLES.items()}
+TABLES["multiclass, solver 2"] = table_of(INPUTS, 4, method=2, solver=2)
+TABLES["log link"] = table_of(INPUTS, 0, method=2, link="log")
+TABLES["exposure"] = table_of(INPUTS, 0, method=2, link="log", exposure_column="free")
 
 
 def learner_of(name, noise_sd=2.0):
@@ -56,7 +59,8 @@ def largest_moves(learner, probes, seed=0):
 def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
     moves = largest_moves(learner_of(name), probes)
     assert (moves <= 1).all(), moves
-    assert (moves > 0.6).all(), "the probes come close to the bound, so the test could see a breach"
+    closest = 0.2 if TABLES[name].has_log_link else 0.6  # few rows reach its caps; test_amounts.py has those that do
+    assert (moves > closest).all(), "the probes come close to the bound, so the test could see a breach"
 
 
 @pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Literal
 from pydantic import Field, create_model
 
 from fedbucket.exchange.documents import Document
+from fedbucket.exchange.settings.amounts import AdditiveEntry
 from fedbucket.exchange.settings.encoder import CALIBRATION_ROUNDS, PREPARATION_ROUNDS, Encoder, EncoderEntry
 from fedbucket.exchange.settings.fields import absent_unless_used
 from fedbucket.exchange.settings.model_entry import EVALUATION_ROUNDS, ModelEntry
@@ -14,6 +15,7 @@ from fedbucket.exchange.settings.statistics import StatisticsEntry
 from fedbucket.exchange.settings.validation import Validation, ValidationEntry
 
 NEWEST_METHOD = 2  # of `table.method`
+NEWEST_SOLVER = 2  # of `table.solver`
 COUNTS_EPSILON = 0.5  # of a study of counts alone, by default
 STATISTICS_EPSILON = 1.0
 VALIDATION_EPSILON = 2.0
@@ -21,7 +23,7 @@ BINNING_ROUNDS = 2  # of boosted trees
 _MARGINAL_ROUNDS = 1  # of the additive model
 
 MODELS: dict[str, ModelEntry] = {
-    "additive": ModelEntry(learns_ranges=True, other_rounds=_MARGINAL_ROUNDS + EVALUATION_ROUNDS),
+    "additive": AdditiveEntry(learns_ranges=True, other_rounds=_MARGINAL_ROUNDS + EVALUATION_ROUNDS),
     "logistic": ModelEntry(("classification",), uses_sums=False),
     "linear": ModelEntry(("regression",), uses_sums=False),
     "mlp": ModelEntry(uses_sums=False),

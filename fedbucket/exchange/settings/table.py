@@ -58,6 +58,15 @@ class Table(ModelSections):
     """Whether the additive model has pairwise interactions. "auto" decides by the declared rows and the noise."""
     site_effects: bool = Field(False, exclude_if=lambda site_effects: not site_effects)
     """Whether the additive model has an effect per site. A regression has this setting in its own section."""
+    link: Literal["identity", "log"] = Field("identity", exclude_if=lambda link: link == "identity")
+    """With "log", the additive model's effects are factors of an amount, and a negative amount counts as 0."""
+    exposure_column: Text | None = Field(None, exclude_if=absent_unless_used)
+    """The time or size to which predictions are proportional under the log link. Its logarithm is an offset."""
+    never_negative: bool = Field(False, exclude_if=lambda never_negative: not never_negative)
+    """Whether a prediction model gives 0 instead of a negative number. A GLM does not read it."""
+    solver: Literal[1, 2] = Field(1, exclude_if=lambda solver: solver == 1)
+    """How the private additive model fits three classes or more. Solver 1 can diverge, and is kept for started
+    studies."""
     person: Text | None = Field(None, exclude_if=absent_unless_used)
     """The column that identifies a person. It is never an input, a person is held out as a whole, and rows without it
     are left out. With privacy.unit = "person", ε holds for all rows of a person together."""
@@ -111,6 +120,16 @@ class Table(ModelSections):
     def inputs(self) -> list[str]:
         """The names of the columns that a prediction needs."""
         return [*self.features, *self.embedded]
+
+    @property
+    def has_log_link(self) -> bool:
+        """Whether it is an additive model of the logarithm of the target's mean."""
+        return self.model == "additive" and self.link == "log"
+
+    @property
+    def has_solver_choice(self) -> bool:
+        """Whether a private fit of its model reads `solver`."""
+        return self.model == "additive" and len(self.classes) > 2
 
     @property
     def has_only_curves(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from fedbucket.exchange.settings.amounts import find_amount_conflicts
 from fedbucket.exchange.settings.cohort import MAX_GROUPS
 from fedbucket.exchange.settings.columns import Category, Numeric
 from fedbucket.exchange.settings.fields import SMALLEST
@@ -57,6 +58,7 @@ def find_conflicts(table: Table) -> Iterator[str]:
         yield from _task_conflicts(table)
         yield from _method_conflicts(table)
         yield from find_pair_conflicts(table)
+        yield from find_amount_conflicts(table)
         for name in table.sections:
             yield from MODELS[name].find_section_conflicts(table)
 

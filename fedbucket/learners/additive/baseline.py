@@ -1,5 +1,9 @@
 """The additive learner without noise, on rows in one place: the local-only and pooled baselines."""
 
+from collections.abc import Mapping
+
+import numpy as np
+
 from fedbucket.exchange.settings import Table
 from fedbucket.exchange.sums import FIT
 from fedbucket.learners.additive.learner import AdditiveLearner
@@ -13,10 +17,21 @@ _SETTLED = 1e-5  # loss per row that the last step promised
 
 def fit_without_noise(table: Table, rows: Columns) -> AdditiveModel:
     """Return the model fitted to convergence on `rows`."""
-    learner = AdditiveLearner(Study(table, _MOST_ROUNDS, max(len(rows), 1), noise_sd=0.0))
-    state, split = learner.initial_state(), Split(rows, rows.take(slice(0)))
+    return fit_sites_without_noise(table, {"": rows})
+
+
+def fit_sites_without_noise(table: Table, sites: Mapping[str, Columns]) -> AdditiveModel:
+    """Return the model fitted to convergence on all sites' rows, with site effects if the table has them."""
+    size = max(sum(map(len, sites.values())), 1)
+    learner = AdditiveLearner(Study(table, _MOST_ROUNDS, size, noise_sd=0.0, sites=tuple(sites)))
+    splits = {site: Split(rows, rows.take(slice(0))) for site, rows in sites.items()}
+    state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
-        state = learner.advance(round_, state, Total(learner.row_sum(round_, state, split), 0.0))
-        if planned.kind == FIT and state["model.fitted_rounds"][0] > 1 and state["model.remaining"][0] < _SETTLED:
-            break
+        is_settled = state["model.fitted_rounds"][0] > 1 and state["model.remaining"][0] < _SETTLED
+        if planned.held_out or (planned.kind == FIT and is_settled):
+            continue
+        total = np.zeros(planned.size)
+        for site, split in splits.items():
+            total += learner.for_site(site).row_sum(round_, state, split)
+        state = learner.advance(round_, state, Total(total, 0.0))
     return AdditiveModel.from_state(table, state)

@@ -43,6 +43,19 @@ def blocks_of(table: Table, waves: int) -> list[Block]:
     return list(_blocks(table, waves))
 
 
+def list_closed_categories(table: Table, is_active: Floats) -> frozenset[str]:
+    """Return the categories for which the fit counted no rows beyond their levels.
+
+    Args:
+        is_active: for the constant and each feature of the inputs, whether it was fitted.
+    """
+    numbers = sum(not isinstance(column, Category) for column in table.features.values())
+    cosines = len(is_active) - blocks_of(table, 0)[-1].features.stop
+    blocks = blocks_of(table, cosines // max(numbers, 1))
+    categories = [block for block in blocks if isinstance(block.term.column, Category)]
+    return frozenset(block.term.name for block in categories if not is_active[block.features.stop - 1])
+
+
 def _blocks(table: Table, waves: int) -> Iterator[Block]:
     feature, stored = 1, 0
     for term in terms_of(table)[:-1]:
@@ -61,6 +74,8 @@ def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_
         noise_sd: of those estimates.
     """
     term, matrix = block.term, np.zeros((block.term.size, block.features.stop - block.features.start))
+    if term.is_offset:
+        return matrix
     uses_last_node = mass[-1] > _SIGNIFICANT * noise_sd + 0.01
     if isinstance(term.column, Category):
         levels = term.size if uses_last_node else term.size - 1

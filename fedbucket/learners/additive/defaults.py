@@ -16,6 +16,9 @@ MAX_FEATURES = 2048  # a curvature matrix of this size is an update of 17 MB
 _WAVES = (2, 12)  # the fewest and the most cosines of a numeric column
 _COMFORTABLE_FEATURES = 800  # wide tables get fewer cosines to stay near it
 _PAIRS, _DOUBTFUL_PAIRS = 0.7, 0.5  # of the budget for fitting; the latter for two classes on few rows
+_MAGNITUDES = (0.02, 0.12)  # the least and the most of the budget for counting amounts under the log link
+_MAGNITUDES_PER_NOISE = 100  # that share, per noise and row
+_LEVEL = 0.2  # of the budget for fitting, under the log link
 _DESCRIPTION = (0.06, 0.5)  # the least and the most of the budget for the rounds before fitting
 
 
@@ -27,11 +30,18 @@ class Budget:
     marginals: float
     fit: float
     pairs: float = 0.0
+    magnitudes: float = 0.0
+    level: float = 0.0
 
 
 def divide_budget(study: Study) -> Budget:
-    """Return the shares. Interactions take theirs from the fit of the curves."""
+    """Return the shares. Interactions and the log link take theirs from the fit of the curves."""
     budget = _divide_without_pairs(study)
+    if study.table.has_log_link:
+        least, most = _MAGNITUDES
+        magnitudes = min(max(_MAGNITUDES_PER_NOISE * study.noise_sd / study.rows, least), most)
+        fitting = budget.fit - magnitudes
+        budget = replace(budget, magnitudes=magnitudes, level=_LEVEL * fitting, fit=(1 - _LEVEL) * fitting)
     if not study.pair_rounds:
         return budget
     share = _DOUBTFUL_PAIRS if study.table.classes and study.rows < MANY_ROWS else _PAIRS

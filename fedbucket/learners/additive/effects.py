@@ -1,5 +1,7 @@
 """The effect of each column and each pair of an additive model, in the column's own unit."""
 
+from collections.abc import Collection
+
 import numpy as np
 
 from fedbucket.exchange.settings import Category
@@ -13,9 +15,14 @@ _TAIL = 0.01  # of the rows, left out at each end of a curve
 _DOUBTFUL_ROWS = 400  # so many rows at either end of a column may be noise
 
 
-def list_effects(model: AdditiveModel) -> list[Effect]:
-    """Return the effect of every input column, the most important first."""
-    return sorted((_effect(model, term) for term in model.terms), key=lambda effect: -effect.importance)
+def list_effects(model: AdditiveModel, closed: Collection[str] = ()) -> list[Effect]:
+    """Return the effect of every input column at the values that can occur, the most important first.
+
+    Args:
+        closed: the categories that have no rows beyond their levels.
+    """
+    effects = [_effect(model, term, term.name in closed) for term in model.terms if not term.is_offset]
+    return sorted(effects, key=lambda effect: -effect.importance)
 
 
 def list_pair_effects(model: AdditiveModel) -> list[PairEffect]:
@@ -38,7 +45,8 @@ def _choose_points(model: AdditiveModel, term: Term) -> np.ndarray:
     """Return the indices of a category's most frequent levels, or round values near a number's quantiles."""
     mass = model.mass[term.nodes][:-1]
     if isinstance(term.column, Category):
-        return np.sort(np.argsort(-mass, kind="stable")[:_LEVELS])
+        included = np.array(model.table.included_levels(term.name))
+        return np.sort(included[np.argsort(-mass[included], kind="stable")[:_LEVELS]])
     central = _central_knots(model, term)
     below = mass.sum() * (np.arange(_QUANTILES) + 0.5) / _QUANTILES
     points = np.unique(term.knots(model.knots)[np.searchsorted(np.cumsum(mass), below)])
@@ -54,14 +62,18 @@ def _name_points(term: Term, points: np.ndarray) -> tuple[str, ...] | tuple[floa
     return tuple(points.tolist())
 
 
-def _effect(model: AdditiveModel, term: Term) -> Effect:
+def _effect(model: AdditiveModel, term: Term, is_closed: bool) -> Effect:
     effects = model.effects[term.nodes]
     at: tuple[str, ...] | tuple[float, ...]
     if isinstance(term.column, Category):
-        at, values, has_substitute = term.column.levels, effects[:-1], False
+        included = model.table.included_levels(term.name)
+        at = tuple(term.column.levels[index] for index in included)
+        values = effects[included]
+        has_others = not is_closed and term.name not in model.table.include
     else:
         points = _central_knots(model, term)
-        at, has_substitute = tuple(points.tolist()), isinstance(term.column.missing, float)
+        at = tuple(points.tolist())
+        has_others = not isinstance(term.column.missing, float)
         values = term.locate(model.knots, {term.name: points}).interpolate(effects)
     return Effect(
         column=term.name,
@@ -69,7 +81,7 @@ def _effect(model: AdditiveModel, term: Term) -> Effect:
         importance=model.importance(term),
         at=at,
         values=tuple(map(_rounded, values)),
-        otherwise=None if has_substitute else _rounded(effects[-1]),
+        otherwise=_rounded(effects[-1]) if has_others else None,
     )
 
 

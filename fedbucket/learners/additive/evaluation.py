@@ -2,7 +2,10 @@
 
 from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.exchange.settings import Table
+from fedbucket.exchange.settings.models import NEWEST_SOLVER
+from fedbucket.learners.additive.amount_evaluation import warn_of_total
 from fedbucket.learners.additive.methods import read_figures
+from fedbucket.learners.additive.multiclass_newton import find_loss_increase
 from fedbucket.learners.additive.newton import CONVERGED
 from fedbucket.learners.additive.reliability import warn_of_distortion
 from fedbucket.learners.evaluation.figures import TOO_FEW, CalibrationBin, Evaluation
@@ -26,15 +29,11 @@ def read_evaluation(table: Table, state: State) -> Evaluation:
 
 def list_notices(table: Table, state: State) -> list[Notice]:
     """Return what a user must know before relying on a fitted model."""
-    found, metrics = warn_of_distortion(table, state), read_evaluation(table, state).metrics
-    if state["model.remaining"][0] > CONVERGED:
-        found.append(
-            Notice(
-                "not-converged",
-                "The model has not converged: its last step was still large.",
-                remedy="Use more rounds.",
-            )
-        )
+    evaluation = read_evaluation(table, state)
+    metrics = evaluation.metrics
+    found = [*warn_of_distortion(table, state), *_warn_of_convergence(table, state)]
+    if table.has_log_link:
+        found += warn_of_total(table, state, evaluation)
     name, constant = ("auc", 0.5) if table.classes else ("r2", 0.0)
     if name in metrics and metrics[name].ends[0] <= constant:
         if metrics[name].ends[1] < constant + _USEFUL:
@@ -52,3 +51,19 @@ def list_notices(table: Table, state: State) -> list[Notice]:
 def list_warnings(table: Table, state: State) -> list[str]:
     """Return the texts of `list_notices`."""
     return list_warning_texts(list_notices(table, state))
+
+
+def _warn_of_convergence(table: Table, state: State) -> list[Notice]:
+    increase = find_loss_increase(state)
+    if increase is not None:
+        lowest, last = increase
+        detail = f"Its log loss on the training rows rose from about {lowest:.2f} to {last:.2f}."
+        remedy = "More rounds may not help. Check that no table changed during the study, or merge rare classes."
+        return [Notice("not-converged", "The fit ended worse than it was in an earlier round.", detail, remedy)]
+    if state["model.remaining"][0] <= CONVERGED:
+        return []
+    remedy = "Use more rounds."
+    is_private = "fit.velocity" in state
+    if is_private and table.has_solver_choice and table.solver < NEWEST_SOLVER:
+        remedy = f"Its solver can diverge with many classes: run a new study with table.solver = {NEWEST_SOLVER}."
+    return [Notice("not-converged", "The model has not converged: its last step was still large.", remedy=remedy)]

@@ -2,7 +2,7 @@
 
 from fedbucket.exchange.settings import Table
 from fedbucket.learners.additive.fit_sums import standardize
-from fedbucket.learners.additive.model import AdditiveModel, class_probabilities
+from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.error_sums import ErrorSums
 from fedbucket.learners.evaluation.risk_sums import RiskSums
 from fedbucket.learners.sums.learner import State, Total
@@ -24,11 +24,11 @@ class EvaluationSums:
 
     def sum_rows(self, index: int, state: State, rows: Columns) -> Floats:
         """Return the sum of evaluation round `index`, 0 or 1."""
-        scores = AdditiveModel.from_state(self._table, state).scores(rows.values)
+        outputs = AdditiveModel.from_state(self._table, state).outputs(rows.values)
         targets = rows.values[self._table.target]
         if self._table.classes:
-            return self._sums.sum_rows(index, state, class_probabilities(scores), targets, rows.weights)
-        predicted, observed = standardize(scores[:, 0], state), standardize(targets, state)
+            return self._sums.sum_rows(index, state, outputs, targets, rows.weights)
+        predicted, observed = standardize(outputs[:, 0], state), standardize(targets, state)
         return self._sums.sum_rows(index, state, predicted, observed, rows.weights)
 
     def step(self, index: int, state: State, total: Total) -> State:

@@ -10,6 +10,7 @@ import numpy as np
 
 from fedbucket.exchange.settings import Category
 from fedbucket.learners.additive.fit_sums import LARGEST_RESIDUAL, FitLayout
+from fedbucket.learners.additive.magnitudes import Amounts
 from fedbucket.learners.additive.newton import Newton
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.encoding import Floats
@@ -51,6 +52,8 @@ class ExactNewton(Newton):
         for _ in range(_PENALTY_UPDATES if state["model.fitted_rounds"][0] else 0):
             proposed, freedom = _solve(curvature, gradient, weights, penalties)
             variance = 1.0 if self.study.table.classes else 2 * loss / max(rows - freedom.sum(), rows / 10)
+            if self.study.table.has_log_link:  # the deviance understates the variance of a long tail
+                variance *= Amounts.from_state(state).dispersion
             penalties = self._estimate_penalties(proposed, freedom, max(variance, 1e-6))
         proposed, _ = _solve(curvature, gradient, weights, penalties)
         promised = ((gradient + penalties[:, None] * weights) * (weights - proposed)).sum() / 2

@@ -11,16 +11,21 @@ from functools import cached_property
 
 import numpy as np
 
+from fedbucket.exchange.settings import Table
 from fedbucket.learners.additive.basis import Block
+from fedbucket.learners.additive.magnitudes import Amounts
 from fedbucket.learners.additive.model import class_probabilities
 from fedbucket.learners.additive.nodes import Position
 from fedbucket.learners.sums.learner import State
+from fedbucket.learners.sums.link import measure_tweedie_loss, read_offsets
 from fedbucket.tables.columns import Columns
 from fedbucket.tables.encoding import Floats
 
 LARGEST_RESIDUAL = 100.0  # in standard deviations of the target: also without privacy, so that masked sums cannot wrap
 _LARGEST_FEATURE, _LARGEST_WEIGHT = 100.0, 1e6  # that a client accepts from the parent
 _SMALLEST_SCALE = 1e-100
+_LARGEST_LOG_RATIO = 9.0  # of a predicted amount to the mean amount, while the model is fitted
+LARGEST_LOG_LOSS = 5.0  # of a row, in the statistic of several classes
 _DENSE_ELEMENTS = 2**21  # of the feature matrix at a time
 _DENSE_ROWS = 2048  # at a time, so that a block's features stay in the CPU cache
 
@@ -150,15 +155,18 @@ class _Derivatives:
     bound: Floats
 
 
-def fit_sum(layout: FitLayout, design: Design, state: State, rows: Columns, target: str, private: bool) -> Floats:
+def fit_sum(layout: FitLayout, design: Design, state: State, rows: Columns, table: Table, private: bool) -> Floats:
     """Return the sum of a fitting round.
 
     The statistic is the loss without privacy. With privacy it is the sum of a regression's squared residuals, relative
-    to the threshold at which they are clipped, by which the parent adapts that threshold.
+    to the threshold at which they are clipped, by which the parent adapts that threshold. For several classes it is
+    the capped log loss of the averaged weights.
     """
-    scores, targets = design.scores(state["fit.weights"]), rows.values[target]
+    scores, targets = design.scores(state["fit.weights"]), rows.values[table.target]
     if np.issubdtype(targets.dtype, np.integer):
         found = _softmax_derivatives(scores, targets)
+    elif table.has_log_link:
+        found = _tweedie_derivatives(scores + centre_offsets(table, rows, state), targets, state, private)
     else:
         found = _huber_derivatives(scores, targets, state)
     curvatures = found.curvatures if layout.matrices > 1 else found.curvatures.sum(axis=1, keepdims=True)
@@ -173,7 +181,23 @@ def fit_sum(layout: FitLayout, design: Design, state: State, rows: Columns, targ
     if np.issubdtype(targets.dtype, np.integer):
         curvatures = curvatures / found.bound[:, None]
     curvature = design.curvature(weights * np.minimum(curvatures * lengths / cap, 1.0) / lengths**2)
-    return layout.pack(gradient, float(rows.weights @ (found.residuals[:, 0] / found.bound) ** 2), curvature)
+    if table.classes and layout.statistic_weight:
+        losses = _softmax_derivatives(design.scores(state["fit.average"]), targets).loss
+        statistics = np.minimum(losses / LARGEST_LOG_LOSS, 1.0)
+    else:
+        statistics = (found.residuals[:, 0] / found.bound) ** 2
+    return layout.pack(gradient, float(rows.weights @ statistics), curvature)
+
+
+def centre_offsets(table: Table, rows: Columns, state: State) -> Floats:
+    """Return the logarithm of each row's exposure over the mean exposure, shape (n, 1)."""
+    return read_offsets(table, rows) - state["amounts.log_exposure"]
+
+
+def scale_amounts(scores: Floats, amounts: Floats, state: State) -> tuple[Floats, Floats]:
+    """Return the limited scores of the log link, and the amounts in units of their mean, from 0 to 10⁶."""
+    mean = max(Amounts.from_state(state).mean, _SMALLEST_SCALE)
+    return np.clip(scores, -_LARGEST_LOG_RATIO, _LARGEST_LOG_RATIO), np.clip(amounts, 0.0, 1e6 * mean) / mean
 
 
 def standardize(values: Floats, state: State) -> Floats:
@@ -201,3 +225,17 @@ def _huber_derivatives(scores: Floats, targets: Floats, state: State) -> _Deriva
     residuals = np.clip(errors, -threshold, threshold)
     loss = np.minimum(residuals * (errors - residuals / 2), LARGEST_RESIDUAL**2)[:, 0]
     return _Derivatives(loss, residuals, np.ones_like(errors), np.full(len(errors), threshold))
+
+
+def _tweedie_derivatives(scores: Floats, targets: Floats, state: State, private: bool) -> _Derivatives:
+    threshold = float(np.clip(state["fit.threshold"][0], 1e-6, LARGEST_RESIDUAL))
+    scores, amounts = scale_amounts(scores, targets[:, None], state)
+    # Below this score a row's residual is clipped, so its loss continues as a straight line.
+    clipping_root = 2 * amounts / (threshold + np.sqrt(threshold**2 + 4 * amounts))
+    unclipped_scores = np.maximum(scores, 2 * np.log(np.maximum(clipping_root, _SMALLEST_SCALE)))
+    losses, residuals, curvatures = measure_tweedie_loss(unclipped_scores, amounts)
+    losses += threshold * (unclipped_scores - scores)
+    if private:  # the expected curvature has no long tail, and so needs a lower cap
+        curvatures = np.exp(scores / 2)
+    residuals = np.clip(residuals, -threshold, threshold)
+    return _Derivatives(losses[:, 0], residuals, curvatures, np.full(len(targets), threshold))

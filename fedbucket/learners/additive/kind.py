@@ -1,7 +1,7 @@
 """The additive model as a kind of model."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
@@ -34,6 +34,8 @@ class AdditiveKind(SumKind):
     can_personalize = True
     purposes: ClassVar[Mapping[str, str]] = {
         **SumKind.purposes,
+        "magnitudes": "to size the amounts",
+        "level": "to set the level",
         "screening": "to choose pairs",
         "pairs": "to fit pairs",
     }
@@ -51,6 +53,14 @@ class AdditiveKind(SumKind):
         if file.is_personalized and WEIGHTS in file.state:
             return load_stack(file, source)
         return load_additive(file, source)
+
+    @classmethod
+    def personalize_model(cls, model: TableModel, own_rows: Any, site: str | None, person: str | None) -> TableModel:
+        from fedbucket.learners.additive.personalization import personalize_on_table  # imports SciPy's optimizers
+
+        federated = (model if site is None else model.at_site(site)).predictor
+        assert isinstance(federated, AdditiveModel), "only the study's own model asks for this"
+        return personalize_on_table(federated, own_rows, person, federated.site or site)
 
     @classmethod
     def refuse_too_wide(cls, table: Table) -> None:
@@ -71,6 +81,8 @@ class AdditiveKind(SumKind):
 
     def describe(self) -> Description:
         description = super().describe()
+        if self.table.exposure_column is not None:
+            description = description._replace(model=f"{description.model}, per unit of {self.table.exposure_column!r}")
         study = study_of(self.settings)
         noise = warn_of_noise(self.table, study.rows, study.noise_sd)
         description = description._replace(notices=(*description.notices, *noise))
@@ -89,8 +101,17 @@ class AdditiveKind(SumKind):
             f"We fitted an additive model of {target} on {names.list_inputs()}, with one smooth curve or "
             "one effect per "
             "level for each input. Curves are flat beyond the learned range, and missing values have their "
-            f"own effect.{bounded}"
+            f"own effect.{bounded}{self._describe_link(names)}"
         )
+
+    def _describe_link(self, names: Names) -> str:
+        table = self.table
+        if not table.has_log_link:
+            return " Negative predictions were raised to 0." if table.never_negative else ""
+        text = " The model had a log link and Tweedie's loss (power 1.5), and was scaled to the capped total."
+        if table.exposure_column is not None:
+            text += f" The logarithm of {names.phrase(table.exposure_column)} was an offset, and had no curve."
+        return text
 
     def fit_without_noise(self, rows: Columns) -> AdditiveModel:
         return fit_without_noise(self.table, Columns(rows.values, np.ones(len(rows))))

@@ -1,6 +1,8 @@
 """The additive learner: its plan, and the dispatch of each round to the module that computes it.
 
 ranges × 3 → marginals → fit × rounds → with interactions: screening × 2 → pairs → evaluation × 2
+
+The log link adds a round of magnitudes before the marginals, and two level rounds before the evaluation.
 """
 
 from copy import copy
@@ -11,19 +13,25 @@ import numpy as np
 
 from fedbucket.exchange.settings import Category
 from fedbucket.exchange.sums import FIT, PAIRS, SumRound
+from fedbucket.learners.additive.amount_evaluation import AmountEvaluationSums
+from fedbucket.learners.additive.amount_rounds import LEVEL, AmountRounds
 from fedbucket.learners.additive.basis import blocks_of
 from fedbucket.learners.additive.defaults import choose_waves, divide_budget, refuse_too_wide
 from fedbucket.learners.additive.evaluation_sums import EvaluationSums
 from fedbucket.learners.additive.exact_newton import ExactNewton
 from fedbucket.learners.additive.fit_sums import Design, fit_sum
+from fedbucket.learners.additive.magnitudes import MAGNITUDES, count_magnitudes
 from fedbucket.learners.additive.marginals import Marginals
 from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.additive.multiclass_newton import MulticlassNewton
+from fedbucket.learners.additive.newton import Newton
 from fedbucket.learners.additive.nodes import terms_of
 from fedbucket.learners.additive.noisy_newton import NoisyNewton
 from fedbucket.learners.additive.pair_fit import SCREENING, PairFit
 from fedbucket.learners.additive.site_effects import SiteEffects
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
+from fedbucket.learners.sums.link import without_negative_amounts
 from fedbucket.learners.sums.ranges import RangeFinder
 from fedbucket.tables.columns import Columns
 from fedbucket.tables.encoding import Floats
@@ -67,10 +75,16 @@ class AdditiveLearner(SumLearner):
         self._site_count = self._sites.count if self._sites else 0
         self._pairs = PairFit(study, terms[:-1], self._site_count, self._budget.pairs) if study.pair_rounds else None
         fitted = [*self._blocks, self._sites.block] if self._sites else self._blocks
-        self._newton = (NoisyNewton if study.noise_sd else ExactNewton)(study, fitted, terms[-1])
+        self._newton = _choose_newton(study)(study, fitted, terms[-1])
         self._evaluation = evaluation or EvaluationSums(study.table, study.noise_sd > 0)
-        self._first_fit = study.table.range_rounds + 1
-        self._first_evaluation = self._first_fit + study.rounds + study.pair_rounds
+        self._amounts: AmountRounds | None = None
+        if study.table.has_log_link:
+            self._amounts = AmountRounds(study, self._budget.magnitudes, self._budget.level)
+            self._evaluation = AmountEvaluationSums(study)
+        kinds = [planned.kind for planned in self.plan]
+        self._first_fit = kinds.index("marginals") + 1
+        self._first_level = self._first_fit + study.rounds + study.pair_rounds
+        self._first_evaluation = kinds.index("evaluation")
 
     def for_site(self, client: str) -> SumLearner:
         own = copy(self)
@@ -83,9 +97,11 @@ class AdditiveLearner(SumLearner):
         fits = map(self._newton.layout, range(self.study.rounds))
         return (
             *(SumRound("ranges", self._ranges.size, share) for share in ranges),
+            *(self._amounts.before_fit if self._amounts else ()),
             SumRound("marginals", self._marginals.size + self._site_count, self._budget.marginals),
             *(SumRound(FIT, layout.size, self._budget.fit * share) for layout, share in fits),
             *(self._pairs.plan if self._pairs else ()),
+            *(self._amounts.after_fit if self._amounts else ()),
             *(SumRound("evaluation", self._evaluation.size, share, held_out=True) for share in SHARES),
         )
 
@@ -93,10 +109,18 @@ class AdditiveLearner(SumLearner):
         state = {**self._ranges.initial_state(), **self._evaluation.initial_state()}
         state |= self._marginals.prepare(self._ranges.distributions(state))
         state |= self._sites.initial_state() if self._sites else {}
+        state |= self._amounts.initial_state() if self._amounts else {}
         return state | self._start_fit(state, None)
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         kind = self.plan[round_].kind
+        table = self.study.table
+        rows = without_negative_amounts(table, rows)
+        if kind == MAGNITUDES:
+            return count_magnitudes(rows.values[table.target], rows.weights)
+        if self._amounts and kind == LEVEL:
+            predicted = AdditiveModel.from_state(table, state).at_site(self._client).outputs(rows.values)
+            return self._amounts.sum_level(state, predicted[:, 0], rows.values[table.target], rows.weights)
         if self._sites:
             rows = self._sites.mark(rows, self._client)
         match kind:
@@ -109,12 +133,14 @@ class AdditiveLearner(SumLearner):
                 model = AdditiveModel.from_state(self.study.table, state).at_site(self._client)
                 state = {**state, "model.intercept": model.site_intercept}
                 return self._evaluation.sum_rows(round_ - self._first_evaluation, state, rows)
+        if self._amounts:
+            state = self._amounts.localize(state, self._client)
         design = Design(self._newton.blocks, state, rows)
         if self._pairs and kind in (SCREENING, PAIRS):
             sum_pairs = self._pairs.sums.screen if kind == SCREENING else self._pairs.sums.fit
             return sum_pairs(state, rows, design.positions, design.scores(state["fit.average"])[:, 0])
         layout, _ = self._newton.layout(round_ - self._first_fit)
-        return fit_sum(layout, design, state, rows, self.study.table.target, private=self.study.noise_sd > 0)
+        return fit_sum(layout, design, state, rows, table, private=self.study.noise_sd > 0)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Return the tensors that a round changes. After a void round, the next one works with what is known."""
@@ -130,6 +156,10 @@ class AdditiveLearner(SumLearner):
                 return self._evaluation.step(round_ - self._first_evaluation, state, total) if total else {}
         if total is None:
             return {}
+        if self._amounts and kind == MAGNITUDES:
+            return self._amounts.take_magnitudes(total)
+        if self._amounts and kind == LEVEL:
+            return self._amounts.step_level(round_ - self._first_level, state, total)
         if self._pairs and kind == SCREENING:
             return self._pairs.screen(state, total)
         if self._pairs and kind == PAIRS:
@@ -147,6 +177,7 @@ class AdditiveLearner(SumLearner):
 
     def _step_curves(self, index: int, state: State, total: Total) -> State:
         layout, _ = self._newton.layout(index)
+        state = {**state, **self._newton.record_loss(layout, state, total)}
         if self._sites:
             state = {**state, "fit.site_rounds": state["fit.site_rounds"] + ~self._sites.find_absent(total)}
             total = self._sites.hold_absent(layout, state, total)
@@ -157,6 +188,8 @@ class AdditiveLearner(SumLearner):
         # Little is known without the marginal counts.
         noise_sd = marginals.extrapolated.noise_sd if marginals else self.study.rows / 30
         start = dict(self._newton.start(state, noise_sd / self._marginals.weights))
+        if self._amounts:
+            start |= self._amounts.start({**state, **start})
         if self._pairs:
             start |= self._pairs.start(state)
         return {**start, **self._publish({**state, **start})}
@@ -178,3 +211,11 @@ class AdditiveLearner(SumLearner):
             level, tensors = self._sites.publish(state, levels[:-1, None])
             intercept, published = intercept + level, {**published, **tensors}
         return published | {"model.effects": scale * effects, "model.intercept": intercept}
+
+
+def _choose_newton(study: Study) -> type[Newton]:
+    if not study.noise_sd:
+        return ExactNewton
+    if study.table.has_solver_choice and study.table.solver > 1:
+        return MulticlassNewton
+    return NoisyNewton

@@ -3,6 +3,7 @@
 import math
 
 from fedbucket.exchange.settings import Table
+from fedbucket.learners.additive.amount_evaluation import PART_WEIGHT, read_amount_figures
 from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.nodes import count_outputs
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
@@ -25,6 +26,8 @@ def read_figures(table: Table, state: State) -> Evaluation:
     """Return the figures in the sums of completed evaluation rounds."""
     if table.method == 1:
         return read_first_evaluation(table, state)
+    if table.has_log_link:
+        return read_amount_figures(state)
     if table.classes:
         return evaluate_risks(read_risk_counts(state))
     return evaluate_errors(read_error_moments(state), float(state["fit.target"][1]))
@@ -33,4 +36,5 @@ def read_figures(table: Table, state: State) -> Evaluation:
 def estimate_study_noise(table: Table, state: State) -> float:
     """Return about `Study.noise_sd`, from the noise that the evaluation has recorded; 0 before the evaluation."""
     parts = MOMENTS if table.method == 1 and not table.classes else count_outputs(table)
-    return float(state["evaluation.noise_sd"][0]) * math.sqrt(SHARES[-1] / parts)
+    weight = PART_WEIGHT if table.has_log_link else 1.0
+    return weight * float(state["evaluation.noise_sd"][0]) * math.sqrt(SHARES[-1] / parts)

@@ -10,12 +10,14 @@ import numpy as np
 from fedbucket.exchange.settings import Table
 from fedbucket.learners.additive.nodes import Term, interpolate_table, terms_of
 from fedbucket.learners.sums.learner import State
+from fedbucket.learners.sums.link import predict_values
 from fedbucket.learners.sums.softmax import class_probabilities as class_probabilities
 from fedbucket.tables.columns import Parsed
 from fedbucket.tables.encoding import Floats
 
 SITE_TENSOR = "model.site."  # and a client's id. Shape (2 + outputs,): its rows, a standard error, and its effect
 PAIR_TENSORS = ("model.pair_columns", "model.pair_basis", "model.pair_weights")
+CEILING = "model.ceiling"  # shape (1,): the largest score under the log link
 _LARGEST_FEATURE = 100.0  # keeps a pair's table finite, whatever the parent sends
 
 
@@ -42,6 +44,8 @@ def read_pairs(state: State, inputs: int) -> np.ndarray:
 class AdditiveModel:
     """An additive model. Scores are log-odds, logits of several classes, or values in the target's unit.
 
+    Under the log link, a score is the logarithm of the predicted amount per unit of exposure.
+
     Attributes:
         table: the agreed schema.
         knots: shape (nodes,): the position of each numeric node, in the column's own unit (dates in ordinal days).
@@ -53,6 +57,7 @@ class AdditiveModel:
         pair_tensors: the `PAIR_TENSORS` of a model with interactions.
         site_effects: by client, shape (outputs,): what it adds to the intercept, which is that of the average site.
         site: the one of them for which the model predicts.
+        ceiling: the largest score under the log link, where several large factors would give an absurd product.
     """
 
     table: Table
@@ -65,6 +70,7 @@ class AdditiveModel:
     pair_tensors: State = field(default_factory=dict)
     site_effects: Mapping[str, Floats] = field(default_factory=dict)
     site: str | None = None
+    ceiling: Floats | None = None
 
     @classmethod
     def from_state(cls, table: Table, state: State) -> "AdditiveModel":
@@ -74,12 +80,16 @@ class AdditiveModel:
         pairs = {name: state[name] for name in PAIR_TENSORS if name in state}
         sites = {name.removeprefix(SITE_TENSOR): own for name, own in state.items() if name.startswith(SITE_TENSOR)}
         known = {site: own[2:] for site, own in sorted(sites.items()) if own[0] > 0}
-        return cls(table, knots, effects, intercept, mass, ranges, int(state["model.fitted_rounds"][0]), pairs, known)
+        rounds = int(state["model.fitted_rounds"][0])
+        ceiling = state[CEILING] if table.has_log_link else None
+        return cls(table, knots, effects, intercept, mass, ranges, rounds, pairs, known, ceiling=ceiling)
 
     def to_tensors(self) -> dict[str, Floats]:
         """Return the tensors of a model with the same scores. The effect of `site` becomes part of its intercept."""
         tensors = {f"model.{name}": getattr(self, name) for name in ("knots", "effects", "mass", "ranges")}
         tensors |= {"model.intercept": self.site_intercept, "model.fitted_rounds": np.array([1.0 * self.fitted_rounds])}
+        if self.ceiling is not None:
+            tensors[CEILING] = self.ceiling
         return tensors | dict(self.pair_tensors)
 
     def at_site(self, client: str | None) -> "AdditiveModel":
@@ -100,7 +110,7 @@ class AdditiveModel:
         columns = read_pairs(self.pair_tensors, len(self.terms))
         for indices, weights in zip(columns, self.pair_tensors["model.pair_weights"], strict=True):
             first, second = (self.terms[index] for index in indices)
-            if weights.any():
+            if weights.any() and not first.is_offset and not second.is_offset:
                 pairs.append(Pair(first, second, basis[first.nodes] @ weights, basis[second.nodes]))
         return pairs
 
@@ -130,7 +140,7 @@ class AdditiveModel:
             total = total + term.locate(self.knots, rows).interpolate(self.effects[term.nodes])
         for pair in self.pairs:
             total = total + self.score_pair(pair, rows)[:, None]
-        return total
+        return total if self.ceiling is None else np.minimum(total, self.ceiling)
 
     def score_pair(self, pair: Pair, rows: Parsed) -> Floats:
         """Return what an interaction adds to the scores of parsed rows, shape (n,)."""
@@ -139,7 +149,7 @@ class AdditiveModel:
     def outputs(self, rows: Parsed) -> Floats:
         """Return class probabilities, shape (n, classes), or the predicted values of a regression, shape (n, 1)."""
         scores = self.scores(rows)
-        return class_probabilities(scores) if self.table.classes else scores
+        return class_probabilities(scores) if self.table.classes else predict_values(self.table, scores, rows)
 
     def importance(self, term: Term) -> float:
         """Return the standard deviation of a column's effect over the training rows, averaged over the outputs."""

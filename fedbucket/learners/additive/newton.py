@@ -38,6 +38,10 @@ class Newton(ABC):
     def own_state(self, start: State) -> State:
         """Return the tensors that only this way of fitting has, given those of `start`."""
 
+    def record_loss(self, layout: FitLayout, state: State, total: Total) -> State:
+        """Return the tensors that track the model's loss, from a total that is not yet adjusted for absent sites."""
+        return {}
+
     def start(self, state: State, noise_sds: Floats) -> State:
         """Return the fit's tensors before its first round: the features, and the weights of the best constant.
 

@@ -68,11 +68,13 @@ class Term:
 
     Attributes:
         nodes: its nodes among those of all columns.
+        is_offset: whether it is the exposure, which is counted like an input but gets no curve.
     """
 
     name: str
     column: Numeric | Category | Date
     nodes: slice
+    is_offset: bool = False
 
     @property
     def size(self) -> int:
@@ -116,7 +118,7 @@ def _terms(table: Table) -> Iterator[Term]:
     for name in (*table.features, table.target):
         column = table.columns[name]
         size = len(column.levels) + 1 if isinstance(column, Category) else KNOTS + 1
-        yield Term(name, column, slice(start, start + size))
+        yield Term(name, column, slice(start, start + size), is_offset=name == table.exposure_column)
         start += size
 
 

@@ -10,13 +10,16 @@ import math
 import numpy as np
 
 from fedbucket.learners.additive.fit_sums import LARGEST_RESIDUAL, FitLayout
+from fedbucket.learners.additive.magnitudes import Amounts
 from fedbucket.learners.additive.newton import Newton
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.encoding import Floats
 
 _CURVATURE_SHARE = 0.1  # of the fit's budget
 _THRESHOLD_SHARE = 0.03  # for adapting the clipping threshold of a regression
-_MOMENTUM, _PLAIN_STEPS = 0.6, 3
+_AMOUNT_CLIPPING = 0.7  # lowers the wanted mean square under the log link, so that fewer residuals are clipped
+_MOMENTUM = 0.6
+PLAIN_STEPS = 3  # before momentum starts
 _PRIOR = 0.3  # ridge penalty that the sampling error alone calls for
 _RIDGE = {"classification": 0.1, "regression": 0.5}  # further penalty per standard deviation of the study's noise
 _CAUTION = {"classification": 12, "regression": 25}  # how fast the eigenvalue floor rises with the noise per row
@@ -26,10 +29,15 @@ _SIGNIFICANT = 8  # times what noise alone would promise: a step that promises l
 class NoisyNewton(Newton):
     """Fits from noised sums. Three rounds also release the curvature."""
 
+    @property
+    def statistic_share(self) -> float:
+        """The share of the fit's budget for the statistic of `fit_sum`."""
+        return 0.0 if self.study.table.classes else _THRESHOLD_SHARE
+
     def layout(self, index: int) -> tuple[FitLayout, float]:
         rounds = self.study.rounds
         with_curvature = {0, rounds // 5, rounds // 2}
-        statistic = 0.0 if self.study.table.classes else _THRESHOLD_SHARE
+        statistic = self.statistic_share
         curvature = _CURVATURE_SHARE / len(with_curvature) * (index in with_curvature)
         shares = ((1 - _CURVATURE_SHARE - statistic) / rounds, statistic / rounds, curvature)
         weights = (math.sqrt(share / math.fsum(shares)) for share in shares)
@@ -57,32 +65,55 @@ class NoisyNewton(Newton):
             changed |= self._take_curvature(state, curvature[0], total.noise_sd / layout.curvature_weight)
         if layout.statistic_weight:
             changed |= self._adapt_threshold(state, statistic, total.noise_sd / layout.statistic_weight)
-        step, remaining = self._solve({**state, **changed}, gradient, total.noise_sd / layout.gradient_weight, state)
-        velocity = step + _MOMENTUM * (done >= _PLAIN_STEPS) * state["fit.velocity"]
-        weights = state["fit.weights"] - velocity
-        averaged = max(1, done + 1 - self.study.rounds // 3)
-        return changed | {
+        threshold = float(state["fit.threshold"][0])
+        gradient = self._penalize(state, gradient, threshold)
+        step, remaining = self._solve(
+            {**state, **changed}, gradient, total.noise_sd / layout.gradient_weight, threshold
+        )
+        velocity = step + _MOMENTUM * (done >= PLAIN_STEPS) * state["fit.velocity"]
+        return changed | self._move(state, state["fit.weights"], velocity, remaining)
+
+    def _move(self, state: State, start: Floats, velocity: Floats, remaining: float) -> dict[str, Floats]:
+        """Return the weights after a step from `start`, and their average over the later rounds."""
+        weights = start - velocity
+        averaged = max(1, int(state["model.fitted_rounds"][0]) + 1 - self.study.rounds // 3)
+        return {
             "fit.weights": weights,
             "fit.velocity": velocity,
             "fit.average": state["fit.average"] + (weights - state["fit.average"]) / averaged,
             "model.remaining": np.array([remaining]),
         }
 
-    def _solve(self, state: State, gradient: Floats, noise_sd: float, before: State) -> tuple[Floats, float]:
+    def _choose_penalty(self, state: State, threshold: float) -> float:
+        length = float(state["fit.length"][0])
+        penalty = length * threshold**2 * (_PRIOR + _RIDGE[self.study.table.task] * self.study.noise_sd)
+        if self.study.table.has_log_link:  # only rows with an amount come near the threshold
+            penalty *= math.sqrt(Amounts.from_state(state).positive_share)
+        return penalty
+
+    def _penalize(self, state: State, gradient: Floats, threshold: float) -> Floats:
+        """Return the gradient of the penalised loss, from the clients' gradient in units of `threshold`."""
+        penalties = np.where(np.arange(self.features) == 0, 0.0, self._choose_penalty(state, threshold))[:, None]
+        return np.asarray(threshold * gradient + penalties * state["fit.weights"], np.float64)
+
+    def _solve(
+        self, state: State, gradient: Floats, noise_sd: float, threshold: float, rates: Floats | float = 1.0
+    ) -> tuple[Floats, float]:
         """Return the Newton step, and the loss per row that it promises beyond noise.
 
         Args:
-            before: the state that the clients computed the gradient from.
+            gradient: that of the penalised loss.
+            threshold: the one at which the clients clipped their residuals.
+            rates: for each output, the divisor of its curvature.
         """
-        active, threshold = state["fit.active"] > 0, float(before["fit.threshold"][0])
+        active = state["fit.active"] > 0
         length, floor = float(state["fit.length"][0]), float(state["fit.curvature_floor"][0])
-        penalty = length * threshold**2 * (_PRIOR + _RIDGE[self.study.table.task] * self.study.noise_sd)
-        penalties = np.where(np.arange(self.features) == 0, 0.0, penalty)[:, None]
-        gradient = (threshold * gradient + penalties * state["fit.weights"])[active]
+        penalty = self._choose_penalty(state, threshold)
+        gradient = gradient[active]
         values, vectors = np.linalg.eigh(state["fit.curvature"][np.ix_(active, active)])
         shares = state["fit.output_shares"]  # one matrix serves all classes, each in proportion to its variance
         floors = floor * (0.7 * np.sqrt(shares) if self.outputs > 1 else 1.0)
-        scales = np.maximum(values[:, None] * shares, floors) + penalty
+        scales = np.maximum(values[:, None] * shares, floors) / rates + penalty
         step = np.zeros((self.features, self.outputs))
         step[active] = vectors @ (vectors.T @ gradient / scales)
         promised = float(
@@ -109,6 +140,8 @@ class NoisyNewton(Newton):
         """
         rows = float(state["fit.rows"][0])
         wanted = float(np.clip(1.6 * self._noise_per_row(state) ** (1 / 3), 0.08, 0.6))
+        if self.study.table.has_log_link:  # rows without an amount would shrink the threshold towards 0
+            wanted *= _AMOUNT_CLIPPING * Amounts.from_state(state).positive_share
         move = 0.7 * math.log(np.clip(squares / rows / wanted, 0.3, 3)) / (1 + (4 * noise_sd / rows / wanted) ** 2)
         return {"fit.threshold": np.clip(state["fit.threshold"] * math.exp(move), 0.01, LARGEST_RESIDUAL)}
 

@@ -3,9 +3,10 @@
 import numpy as np
 from onnx import TensorProto
 
-from fedbucket.exchange.settings import Category
+from fedbucket.exchange.settings import Category, Table
 from fedbucket.learners.additive.model import AdditiveModel, Pair
 from fedbucket.learners.additive.nodes import KNOTS, Term
+from fedbucket.learners.sums.link import LARGEST_LOG
 from fedbucket.models.onnx_export import within_agreed_range
 from fedbucket.models.onnx_graph import Graph
 from fedbucket.tables.encoding import Floats
@@ -18,9 +19,22 @@ def additive_scores(graph: Graph, model: AdditiveModel, parsed: dict[str, str]) 
         scores = graph.op("Add", scores, _look_up(graph, model, term, parsed, model.effects[term.nodes]))
     for pair in model.pairs:
         scores = graph.op("Add", scores, _score_pair(graph, model, pair, parsed))
+    if model.ceiling is not None:
+        return graph.op("Min", scores, model.ceiling.astype(np.float64))
     if len(model.table.classes) == 2:
         return graph.op("Mul", scores, [0.0, 1.0])  # the first class has the logit 0
     return scores
+
+
+def apply_log_link(graph: Graph, table: Table, scores: str, parsed: dict[str, str]) -> str:
+    """Return the amounts as `predict_values` computes them; the scores of a model without the log link."""
+    if not table.has_log_link:
+        return scores
+    rates = graph.op("Exp", graph.op("Min", scores, LARGEST_LOG))
+    if table.exposure_column is None:
+        return rates
+    exposures = graph.as_column(parsed[table.exposure_column])
+    return graph.op("Where", graph.op("Less", exposures, 0.0), np.nan, graph.op("Mul", rates, exposures))
 
 
 def _score_pair(graph: Graph, model: AdditiveModel, pair: Pair, parsed: dict[str, str]) -> str:

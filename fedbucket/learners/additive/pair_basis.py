@@ -42,6 +42,8 @@ def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:
     heights = order**-waves.decay
     heights *= math.sqrt(1.4 / (heights @ heights))  # about the length of a category's features
     for term, ends in zip(terms, state["model.ranges"], strict=False):
+        if term.is_offset:
+            continue
         shares = term.shares(state["model.mass"])
         if isinstance(term.column, Category):
             matrix = 1.0 * (np.arange(term.size)[:, None] == np.argsort(-shares.round(9), kind="stable")[:WIDTH])

@@ -1,16 +1,24 @@
 """Personalises an additive model by stacking it with a site's own models (Breiman, "Stacked Regressions", 1996)."""
 
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import minimize, nnls
 
+from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.learners.additive.model import AdditiveModel
-from fedbucket.learners.personalization import Personalized, measure_loss
-from fedbucket.learners.stacking.own_models import OwnModels
-from fedbucket.learners.stacking.stack import Stack
+from fedbucket.learners.personalization import NOT_COVERED, Personalized, measure_loss
+from fedbucket.learners.stacking.own_models import OwnModels, fit_own_models
+from fedbucket.learners.stacking.stack import Stack, StackedTableModel
+from fedbucket.learners.sums.link import find_balancing_shift, measure_tweedie_loss, read_offsets
+from fedbucket.models.frames import open_as_file
 from fedbucket.tables.encoding import Floats
+from fedbucket.tables.fitness import refuse_unfit
+from fedbucket.tables.training_rows import read_training_rows
 
 _PRIOR = np.array([1.0, 0.0, 0.0])  # with few rows, the stack stays near the federated model
 _WEIGHT_PENALTY, _INTERCEPT_PENALTY = 4.0, 0.25  # the precisions of normal priors
@@ -22,15 +30,51 @@ def personalize_additive(federated: AdditiveModel, own: OwnModels) -> tuple[Pers
     assert own.additive is not None, "the table of an additive study is not too wide for one"
     rows = own.validated.values
     scores = np.array([federated.scores(rows), own.scores["additive"], own.scores["boosting"]])
-    fit = _weigh_logits if federated.table.classes else _weigh_values
-    weights, intercept = fit(scores, rows[federated.table.target])
+    table = federated.table
+    targets = rows[table.target]
+    if table.classes:
+        weights, intercept = _weigh_scores(scores, partial(measure_loss, targets=targets))
+    elif table.has_log_link:
+        weights, intercept = _weigh_log_rates(scores, read_offsets(table, own.validated), targets[:, None])
+    else:
+        weights, intercept = _weigh_values(scores, targets)
     stack = Stack(federated, own.additive, own.boosting, weights, intercept)
+    if table.has_log_link:
+        shift = find_balancing_shift(stack.outputs(own.fitted.values), own.fitted.values[table.target])
+        stack = replace(stack, intercept=intercept + shift)
     strength = " + ".join(f"{weight:.2f} × {part}" for weight, part in zip(weights, _PARTS, strict=True))
     return Personalized(stack.to_tensors(), strength, own.rows), stack
 
 
+def personalize_on_table(
+    federated: AdditiveModel, own_rows: Any, person: str | None, site: str | None
+) -> StackedTableModel:
+    """Return the stack that `client personalize` would save, from all rows of a frame or a file."""
+    table = federated.table
+    with open_as_file(own_rows, "own_rows") as path:
+        refuse_unfit(path, table)
+        any_key = public_holdout_key("")  # both sets of rows are used
+        rows, persons = read_training_rows(path, table, any_key, person, with_held_out=True)
+    _, stack = personalize_additive(federated, fit_own_models(table, rows, persons, is_final=True))
+    return StackedTableModel(stack, NOT_COVERED, is_fitted=True, client=site)
+
+
+def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[Floats, Floats]:
+    """Do what `_weigh_scores` does with Tweedie's loss, divided by the dispersion of the best model."""
+    if not amounts.any():
+        return _PRIOR, np.zeros(1)
+    _, residuals, curvatures = measure_tweedie_loss(scores + offsets, amounts)
+    dispersion = max(float(((residuals**2).sum(axis=1) / curvatures.sum(axis=1)).min()), 1e-100)
+
+    def measure(stacked: Floats) -> tuple[float, Floats]:
+        losses, slopes, _ = measure_tweedie_loss(stacked + offsets, amounts)
+        return float(losses.sum()) / dispersion, slopes / dispersion
+
+    return _weigh_scores(scores, measure)
+
+
 def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats]:
-    """Do what `_weigh_logits` does by least squares, which stays exact if one model is off by orders of magnitude."""
+    """Do what `_weigh_scores` does by least squares, which stays exact if one model is off by orders of magnitude."""
     means = scores.mean(axis=1)
     centred, deviations = scores[:, :, 0] - means, targets - targets.mean()
     error = max((deviations - centred).std(axis=1).min(), 1e-6 * deviations.std()) or 1.0  # that of the best model
@@ -41,11 +85,12 @@ def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats
     return weights, targets.mean() - weights @ means
 
 
-def _weigh_logits(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats]:
+def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Floats]]) -> tuple[Floats, Floats]:
     """Return the non-negative weights and the intercept with the least penalised loss.
 
     Args:
         scores: shape (models, n, outputs).
+        measure: returns the summed loss of stacked scores, and its derivative.
     """
     models, _, outputs = scores.shape
     means = scores.mean(axis=1)
@@ -55,7 +100,7 @@ def _weigh_logits(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats
 
     def objective(parameters: Floats) -> tuple[float, Floats]:
         stacked = np.tensordot(parameters[:models], centred, 1) + level + parameters[models:]
-        loss, residuals = measure_loss(stacked, targets)
+        loss, residuals = measure(stacked)
         gradient, pull = np.append(np.tensordot(centred, residuals), residuals.sum(axis=0)), parameters - prior
         return loss + float(penalties @ pull**2) / 2, gradient + penalties * pull
 

@@ -38,7 +38,7 @@ def warn_of_distortion(table: Table, state: State) -> list[Notice]:
     """Return the warnings of a finished private model, which has recorded its noise with its evaluation."""
     rows, noise_sd = float(state["fit.rows"][0]), estimate_study_noise(table, state)
     notices = warn_of_noise(table, rows, noise_sd)
-    if table.classes or not noise_sd or rows < _ROWS_FOR_SHAPE * noise_sd:
+    if table.classes or table.has_log_link or not noise_sd or rows < _ROWS_FOR_SHAPE * noise_sd:
         return notices
     threshold = float(state["fit.threshold"][0] * state["fit.target"][1])
     if side := _find_clipped_tail(AdditiveModel.from_state(table, state), threshold):

@@ -1,18 +1,37 @@
 """A site of the additive model, which can also personalise it."""
 
+from collections.abc import Sequence
 from math import inf
+from typing import Self
+
+import numpy as np
 
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.model_file import read_model_file
+from fedbucket.exchange.settings import TrainSettings
+from fedbucket.learners.additive.baseline import fit_sites_without_noise
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.personalization import Personalized
 from fedbucket.learners.stacking.own_models import fit_own_models
 from fedbucket.learners.sums.site import SumSite
 from fedbucket.models.table_model import Predictor
+from fedbucket.tables.columns import Columns
 
 
 class AdditiveSite(SumSite):
     """Personalisation has no time limit, so that its result does not depend on the machine."""
+
+    def fit_baseline(
+        self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
+    ) -> Predictor | None:
+        """Give the pooled model an effect per site if the federated one has them."""
+        share = self.share_to_pool(others)
+        sites = {}
+        for site in (self, *others):
+            rows = site.table_rows.sample_share(share).training
+            if len(rows):
+                sites[site.id] = Columns(rows.values, np.ones(len(rows)))
+        return fit_sites_without_noise(self.table, sites) if sites else None
 
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Predictor]:
         from fedbucket.learners.additive.personalization import personalize_additive  # imports SciPy's optimizers

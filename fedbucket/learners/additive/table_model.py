@@ -9,12 +9,14 @@ from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Category, Table
 from fedbucket.exchange.sums import State
+from fedbucket.learners.additive.basis import list_closed_categories
 from fedbucket.learners.additive.effects import list_effects, list_pair_effects
 from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
-from fedbucket.learners.additive.model import PAIR_TENSORS, SITE_TENSOR, AdditiveModel
+from fedbucket.learners.additive.model import CEILING, PAIR_TENSORS, SITE_TENSOR, AdditiveModel
 from fedbucket.learners.additive.nodes import count_outputs, terms_of
 from fedbucket.learners.additive.pair_basis import WIDTH, count_pairs
 from fedbucket.learners.evaluation.figures import Evaluation
+from fedbucket.learners.kinds import kind_named
 from fedbucket.models.explanation import Explanation
 from fedbucket.models.table_model import TableModel, check_tensors
 from fedbucket.results.stored_notices import store_notices
@@ -43,6 +45,7 @@ class AdditiveTableModel(TableModel):
     """The `TableModel` of `table.model = "additive"`."""
 
     predictor: AdditiveModel
+    closed_categories: frozenset[str] = frozenset()
     is_row_independent = True
     _warned_codes = ("clipped-values", "excess-noise")
 
@@ -50,11 +53,23 @@ class AdditiveTableModel(TableModel):
     def ranges(self) -> dict[str, tuple[float, float]]:
         columns = self.table.features
         learned = zip(columns, self.predictor.ranges[:-1].tolist(), strict=True)
-        return {name: (low, high) for name, (low, high) in learned if not isinstance(columns[name], Category)}
+        ranges = {name: (low, high) for name, (low, high) in learned if not isinstance(columns[name], Category)}
+        if self.table.exposure_column is not None:  # any smaller exposure is as valid, such as 1 for a rate
+            ranges[self.table.exposure_column] = (0.0, max(ranges[self.table.exposure_column][1], 1.0))
+        return ranges
+
+    @property
+    def importances(self) -> dict[str, float]:
+        """The standard deviation of each input's effect over the training rows, the largest first."""
+        return {effect.column: effect.importance for effect in list_effects(self.predictor)}
+
+    def personalize(self, own_rows: Any, site: str | None = None, *, person: str | None = None) -> TableModel:
+        self.require_fitted("the model")
+        return kind_named(self.table.model).personalize_model(self, own_rows, site, person)
 
     @property
     def results(self) -> dict[str, Any]:
-        effects = list_effects(self.predictor) if self.is_fitted else []
+        effects = list_effects(self.predictor, self.closed_categories) if self.is_fitted else []
         optional = {
             "pair_effects": [effect.model_dump(mode="json") for effect in list_pair_effects(self.predictor)],
             "site_effects": [
@@ -88,7 +103,7 @@ class AdditiveTableModel(TableModel):
 
     @property
     def averages(self) -> tuple[float, ...] | None:
-        if any(notice.code == "clipped-values" for notice in self.notices):
+        if self.table.has_log_link or any(notice.code == "clipped-values" for notice in self.notices):
             return None
         if self.predictor.pairs and not self.classes:
             # The counts can miss a tail, and the intercept lacks the mean effect of a pair of correlated columns.
@@ -105,18 +120,22 @@ class AdditiveTableModel(TableModel):
         model = self.predictor
         terms: dict[tuple[str, ...], tuple[float, ...]] = {}
         for term in model.terms:
+            if term.is_offset:
+                continue
             effects = term.locate(model.knots, row).interpolate(model.effects[term.nodes])
             terms[term.name,] = tuple(effects[0].tolist())
         for pair in model.pairs:
             terms[pair.first.name, pair.second.name] = (float(model.score_pair(pair, row)[0]),)
         if model.site is not None:
             terms[()] = tuple(model.site_effects[model.site].tolist())
+        if self.table.has_log_link:
+            return Explanation("rate", "the average for that input", terms)
         return Explanation("odds" if self.classes else "value", "the average for that input", terms)
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
-        from fedbucket.learners.additive.onnx_scores import additive_scores  # imports onnx
+        from fedbucket.learners.additive.onnx_scores import additive_scores, apply_log_link  # imports onnx
 
-        return additive_scores(graph, self.predictor, parsed)
+        return apply_log_link(graph, self.table, additive_scores(graph, self.predictor, parsed), parsed)
 
 
 def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
@@ -128,6 +147,8 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
         return AdditiveTableModel(model, file.privacy, is_fitted=True)
     try:
         notices, evaluation = tuple(list_notices(table, state)), read_evaluation(table, state)
+        input_features = len(state["fit.active"]) - len(state.get("fit.site_rows", ()))
+        closed = list_closed_categories(table, state["fit.active"][:input_features])
     except (LookupError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{source}: its evaluation is damaged: {error}") from error
     if evaluation is not None and not table.holds_out_rows:
@@ -138,13 +159,18 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
         notices += (_describe_average_site(model, state),)
     is_fitted = model.fitted_rounds > 0
     return AdditiveTableModel(
-        model, file.privacy, is_fitted, evaluation=evaluation, notices=notices if is_fitted else ()
+        model,
+        file.privacy,
+        is_fitted,
+        evaluation=evaluation,
+        notices=notices if is_fitted else (),
+        closed_categories=closed,
     )
 
 
 def _describe_average_site(model: AdditiveModel, state: State) -> Notice:
     """Return that no site is chosen: a warning if that clearly makes a large difference, and otherwise a note."""
-    unit = 1.0 if model.table.classes else model.target_moments[1]
+    unit = 1.0 if model.table.classes or model.table.has_log_link else model.target_moments[1]
     sentence, remedy = "The predictions are for the average site.", "Choose yours with --client or at_site."
     sizes = ((abs(effect).max(), state[SITE_TENSOR + site][1]) for site, effect in model.site_effects.items())
     if all(size < max(_LARGE_SITE_EFFECT * unit, _CLEAR_SITE_EFFECT * error) for size, error in sizes):
@@ -174,9 +200,11 @@ def _list_shapes(table: Table) -> dict[str, tuple[int, ...]]:
 
 
 def _list_optional_shapes(file: TableModelFile) -> dict[str, tuple[int, ...]]:
-    """Return the shapes for the site effects and interactions of a file that has any."""
+    """Return the shapes for the site effects, interactions and ceiling of a file that has any."""
     inputs, outputs = terms_of(file.table)[:-1], count_outputs(file.table)
     shapes: dict[str, tuple[int, ...]] = {name: (2 + outputs,) for name in file.state if name.startswith(SITE_TENSOR)}
+    if file.table.has_log_link:
+        shapes[CEILING] = (1,)
     if file.state.keys() & PAIR_TENSORS:
         pairs = count_pairs(len(inputs))
         shapes.update(

@@ -92,6 +92,8 @@ def _describe_score(table: Table, names: Names) -> str:
         return f"the logit of each class of {names.phrase(table.target)}"
     if table.classes:
         return f"the log-odds of {names.condition(table.target, table.classes[1])}"
+    if table.has_log_link:
+        return f"the logarithm of the predicted {names.phrase(table.target)}"
     return f"the predicted {names.phrase(table.target)}"
 
 

@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping
 
+from pydantic import Field
+
 from fedbucket.exchange.documents import Document
 from fedbucket.results.intervals import Estimate
 
@@ -43,6 +45,13 @@ class Clipping(Document):
     share_beyond: Estimate
 
 
+class Capping(Document):
+    """The cap on each amount in predicted over observed, and whether it cuts the tail, which raises the ratio."""
+
+    cap: float
+    is_cut: bool
+
+
 class Evaluation(Document):
     """What the evaluation rounds released. Intervals include the noise, the binning and the sampling of rows.
 
@@ -50,10 +59,12 @@ class Evaluation(Document):
         rows: the estimated number of rows; None if the figures are withheld.
         row_count: the same with its interval, which includes the noise only.
         metrics: auc, log_loss and, for two classes, predicted_over_observed; for a regression r2. With more than two
-            classes the AUC is the mean over classes against the rest.
+            classes the AUC is the mean over classes against the rest. The log link adds predicted_over_observed and
+            share_above_cap.
         withheld_metrics: why each of the other metrics is not given.
         roc: (false positive rate, true positive rate), from (0, 0) to (1, 1); pooled over more than two classes.
         clipping: None for a classification, and where nothing was clipped.
+        capping: None without the log link.
         withheld: why there are no figures; None if there are.
     """
 
@@ -64,6 +75,7 @@ class Evaluation(Document):
     roc: tuple[tuple[float, float], ...] = ()
     calibration: tuple[CalibrationBin, ...] = ()
     clipping: Clipping | None = None
+    capping: Capping | None = Field(None, exclude_if=lambda capping: capping is None)
     withheld: str | None = None
 
 

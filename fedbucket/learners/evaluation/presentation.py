@@ -6,7 +6,9 @@ from typing import Any
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.learners.evaluation.effect_figures import present_effects, present_pairs, present_sites
+from fedbucket.learners.evaluation.effect_tables import tabulate_effects
 from fedbucket.learners.evaluation.figures import CalibrationBin, Evaluation
+from fedbucket.learners.evaluation.total_sums import RATIO, SHARE_ABOVE_CAP
 from fedbucket.models.column_effects import Effect, PairEffect, SiteEffect
 from fedbucket.results import exhibits
 from fedbucket.results.comparison import metric_order
@@ -14,7 +16,7 @@ from fedbucket.results.exhibits import CI, Axis, Figure, LinePlot, Point, Row, S
 from fedbucket.results.flow import FLOW_TABLES
 from fedbucket.results.intervals import around
 from fedbucket.results.names import Names
-from fedbucket.results.rounding import WITHHELD, describe_count, format_ratio, format_significant
+from fedbucket.results.rounding import WITHHELD, describe_count, format_ratio, format_share, format_significant
 from fedbucket.results.stored_tables import parse_field, tables_in
 from fedbucket.results.study import Answer, StudyResult
 from fedbucket.wording import SPACE, label, sentence
@@ -62,6 +64,7 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
         ),
         details=(*further, *(each for each in stored if each not in charts)),
         estimates={} if evaluation.withheld else evaluation.metrics,
+        data=tuple(tabulate_effects(table, effects, pairs, sites)),
         methods=(method, *_describe_additions(pairs, sites), *_describe_methods(evaluation, settings, names)),
         last_stage="Used for fitting",
     )
@@ -84,6 +87,9 @@ def _describe_rows(evaluation: Evaluation, names: Names) -> str:
 def _answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
     outcome = describe_outcome(table, names)
     leading = "auc" if table.classes else "r2"
+    if leading not in evaluation.metrics and evaluation.capping and RATIO in evaluation.metrics:
+        rest = f" times the observed total on {_describe_rows(evaluation, names)}, but its accuracy is not known."
+        return Answer(f"The model of {outcome} predicts ", _format_metric(evaluation, RATIO), rest)
     if leading not in evaluation.metrics:
         return Answer(f"A model of {outcome} was fitted, but ", "its quality is not known", ".")
     value, interval = format_ratio(evaluation.metrics[leading], CI).split(" ", 1)
@@ -94,7 +100,24 @@ def _answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
     return Answer(f"The model predicts {outcome} with ", figure, f" {interval} on {rows}.")
 
 
+def _format_metric(evaluation: Evaluation, name: str) -> str:
+    estimate = evaluation.metrics[name]
+    if name == SHARE_ABOVE_CAP:
+        return format_share(estimate)
+    if name == RATIO and evaluation.capping and evaluation.capping.is_cut:
+        return f"at most {estimate.ends[1]:.2f}"
+    return format_ratio(estimate)
+
+
 def _list_warnings(evaluation: Evaluation) -> Iterator[Notice]:
+    if evaluation.capping and evaluation.capping.is_cut and RATIO in evaluation.metrics:
+        yield Notice(
+            "clipped-values",
+            "Predicted over observed is only an upper bound, and the true ratio can be far lower.",
+            f"It is {evaluation.metrics[RATIO].value:.2f} with amounts capped at "
+            f"{format_significant(evaluation.capping.cap)}, which cuts their tail.",
+            "Compare both totals on your own rows before you rely on a sum.",
+        )
     if evaluation.withheld:
         yield Notice("no-evaluation", f"The study released no evaluation: {evaluation.withheld}.")
     for name, reason in evaluation.withheld_metrics.items():
@@ -107,6 +130,8 @@ def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
         heading = label(name) if name == "r2" else sentence(label(name))
         if (estimate := evaluation.metrics.get(name)) is None:
             rows.append(Row(heading, (WITHHELD, "")))
+        elif name == SHARE_ABOVE_CAP or (name == RATIO and evaluation.capping and evaluation.capping.is_cut):
+            rows.append(Row(heading, (_format_metric(evaluation, name), "")))
         else:
             rows.append(Row(heading, (format_ratio(estimate), format_significant(estimate.error, 2))))
     noise = "the privacy noise, " if names.settings.guarantee else ""
@@ -123,6 +148,11 @@ def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
 
 
 def _describe_clipping(evaluation: Evaluation) -> Iterator[str]:
+    if evaluation.capping is not None:
+        yield (
+            f"For predicted over observed, amounts were capped at {format_significant(evaluation.capping.cap)}. "
+            "Even a few far larger ones would make the true ratio lower."
+        )
     if (clipping := evaluation.clipping) is not None:
         low, high = (100 * end for end in clipping.share_beyond.ends)
         yield (

@@ -8,6 +8,7 @@ import numpy as np
 from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.exchange.settings import Category, Date, Numeric, Table
 from fedbucket.learners.sums.learner import State
+from fedbucket.learners.sums.link import predict_values
 from fedbucket.learners.sums.ranges import within_agreed_range
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.models.table_model import TableModel, check_tensors
@@ -64,7 +65,7 @@ class DenseModel:
         if self.table.classes:
             return class_probabilities(scores)
         low, high = ends(self.table.columns[self.table.target])
-        return low + (scores + 1) * (high - low) / 2
+        return predict_values(self.table, low + (scores + 1) * (high - low) / 2, rows)
 
 
 @dataclass(frozen=True, eq=False, repr=False)

@@ -12,6 +12,7 @@ from fedbucket.learners.additive.baseline import fit_without_noise
 from fedbucket.learners.additive.defaults import refuse_too_wide
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.personalization import Indices, measure_loss, split_folds
+from fedbucket.learners.sums.link import measure_tweedie_loss, read_offsets, without_negative_amounts
 from fedbucket.learners.trees.local_boosting import QUICK, THOROUGH, fit_boosting
 from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.results.comparison import LocalModel
@@ -30,22 +31,34 @@ class OwnModels:
 
     Attributes:
         additive: None if the table is too wide for it.
-        rows: how many they were fitted on.
+        fitted: the rows that they were fitted on.
         validated: the rows of the folds.
         scores: of those rows, shape (n, outputs), from each model when it was fitted without them.
     """
 
     additive: AdditiveModel | None
     boosting: BoostedTrees
-    rows: int
+    fitted: Columns
     validated: Columns
     scores: dict[LocalModel, Floats]
 
     @property
+    def rows(self) -> int:
+        """How many rows they were fitted on."""
+        return len(self.fitted)
+
+    @property
     def better_name(self) -> LocalModel:
         """The model with the lower cross-validated loss. No held-out row has a say."""
-        targets = self.validated.values[self.boosting.table.target]
-        return min(self.scores, key=lambda name: measure_loss(self.scores[name], targets)[0])
+        return min(self.scores, key=self._measure_loss)
+
+    def _measure_loss(self, name: LocalModel) -> float:
+        table = self.boosting.table
+        targets = self.validated.values[table.target]
+        if not table.has_log_link:
+            return measure_loss(self.scores[name], targets)[0]
+        losses, _, _ = measure_tweedie_loss(self.scores[name] + read_offsets(table, self.validated), targets[:, None])
+        return float(losses.sum())
 
     @property
     def better(self) -> AdditiveModel | BoostedTrees:
@@ -73,6 +86,7 @@ def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool
         persons: shape (n,): rows with the same number are validated together.
         is_final: whether the models will be kept. Their trees then take about three times as long, for a small gain.
     """
+    rows = without_negative_amounts(table, rows)
     folds = _choose_folds(persons)
     validated = [held for _, held in folds]
     boosting, boosted = fit_boosting(table, rows, validated, _SEED, THOROUGH if is_final else QUICK)
@@ -82,7 +96,7 @@ def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool
         additive = fit_without_noise(schema, rows)
         parts = [fit_without_noise(schema, rows.take(fitted)).scores(rows.take(held).values) for fitted, held in folds]
         scores["additive"] = np.concatenate(parts)
-    return OwnModels(additive, boosting, len(rows), rows.take(np.concatenate(validated)), scores)
+    return OwnModels(additive, boosting, rows, rows.take(np.concatenate(validated)), scores)
 
 
 def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], knows_site: bool) -> list[PooledAtSite]:
@@ -92,6 +106,7 @@ def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], 
         knows_site: whether the site is an input, as it would be for whoever had pooled the rows.
     """
     rows, schema = join_columns([own for own, _ in sites]), table
+    rows = without_negative_amounts(table, rows)
     site_of_row = np.repeat(np.arange(len(sites)), [len(own) for own, _ in sites])
     persons = np.concatenate([own for _, own in sites])
     persons = persons + site_of_row * (persons.max(initial=0) + 1)

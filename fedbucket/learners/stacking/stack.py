@@ -10,6 +10,7 @@ from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Table
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.table_model import AdditiveTableModel, load_additive
+from fedbucket.learners.sums.link import predict_values
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.learners.trees.stored import dump_trees, read_trees
@@ -29,7 +30,7 @@ class Stack:
     """A site's personalised model.
 
     Attributes:
-        weights: shape (3,): those of the three models' logits or values, in this order.
+        weights: shape (3,): those of the three models' scores, in this order.
         intercept: shape (outputs,).
     """
 
@@ -51,7 +52,7 @@ class Stack:
         scores = self.intercept
         for weight, part in zip(self.weights, parts, strict=True):
             scores = scores + weight * part
-        return class_probabilities(scores) if self.table.classes else scores
+        return class_probabilities(scores) if self.table.classes else predict_values(self.table, scores, rows)
 
     def to_tensors(self) -> dict[str, Floats]:
         """Return its tensors. Every name has a prefix, so that no earlier version takes a part for the whole."""
@@ -93,7 +94,7 @@ class StackedTableModel(TableModel):
         return self._as_model(self.predictor.additive).averages
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
-        from fedbucket.learners.additive.onnx_scores import additive_scores  # imports onnx
+        from fedbucket.learners.additive.onnx_scores import additive_scores, apply_log_link  # imports onnx
         from fedbucket.learners.trees.onnx_scores import tree_scores
 
         stack = self.predictor
@@ -102,7 +103,7 @@ class StackedTableModel(TableModel):
         scores = graph.constant(np.append(0.0, stack.intercept) if len(self.classes) == 2 else stack.intercept)
         for weight, part in zip(stack.weights.tolist(), parts, strict=True):
             scores = graph.op("Add", scores, graph.op("Mul", part, weight))
-        return scores
+        return apply_log_link(graph, self.table, scores, parsed)
 
     def _list_seen_inputs(self) -> set[str]:
         """Return the inputs of which the site has values. A term's last node counts the missing ones."""

@@ -7,7 +7,7 @@ from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FedAvg, FederationSettings, MetricsSettings, StopSettings, TrainSettings
 from fedbucket.exchange.settings.federation import UNUSED_RATE
-from fedbucket.exchange.settings.models import NEWEST_METHOD
+from fedbucket.exchange.settings.models import NEWEST_METHOD, NEWEST_SOLVER
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import Study, SumLearner
@@ -66,6 +66,8 @@ def warn_of_superseded(settings: FederationSettings) -> list[Notice]:
         f"method = {NEWEST_METHOD}": table.method < NEWEST_METHOD,
         'holdout = "secret"': is_evaluated and table.holdout != "secret",
     }
+    if table.has_solver_choice and settings.guarantee is not None:
+        is_superseded[f"solver = {NEWEST_SOLVER}"] = table.solver < NEWEST_SOLVER
     lines = [line for line, is_needed in is_superseded.items() if is_needed]
     if not lines:
         return []

@@ -23,6 +23,7 @@ from fedbucket.learners.evaluation.table_metrics import measure, score_constant,
 from fedbucket.learners.personalization import Indices
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.learners.sums.learner import FITTED_ROUNDS
+from fedbucket.learners.sums.link import without_negative_amounts
 from fedbucket.learners.sums.min_rows import Cell, list_cells
 from fedbucket.learners.sums.table_sums import NO_USABLE_ROWS, TableSums
 from fedbucket.models.table_model import Predictor
@@ -127,7 +128,9 @@ class SumSite(Site[Predictor]):
         if not self.kind.holds_out_rows or self.table.encoder is not None:
             return None
         model = self.kind.localize(model, self.id)
-        parts = (rows for part in self.table_rows.parts() for rows in part if len(rows))
+        parts = (
+            without_negative_amounts(self.table, rows) for part in self.table_rows.parts() for rows in part if len(rows)
+        )
         return find_miscalibration(self.table, ((model.outputs(rows.values), rows) for rows in parts))
 
     def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
@@ -139,7 +142,11 @@ class SumSite(Site[Predictor]):
 
     def score_constant(self, others: Sequence[Self] = (), test: str | None = None) -> ConstantScores | None:
         rows = join_columns([self._keep_outcomes(rows) for rows in self.list_scored_rows(test)])
-        trained = (part.training for site in (self, *others) for part in site.table_rows.parts())
+        trained = (
+            without_negative_amounts(self.table, part.training)
+            for site in (self, *others)
+            for part in site.table_rows.parts()
+        )
         return score_constant(self.table, trained, rows) if len(rows) else None
 
     def fit_baseline(
@@ -197,6 +204,7 @@ class SumSite(Site[Predictor]):
 
     def _keep_outcomes(self, rows: Columns) -> Columns:
         """Return copies, because a view would keep its whole block in memory."""
+        rows = without_negative_amounts(self.table, rows)
         names = [self.table.target, *([self.table.survival.time] if self.table.survival else [])]
         return Columns({name: rows.values[name].copy() for name in names}, rows.weights.copy())
 

@@ -31,6 +31,7 @@ from fedbucket.tables.blocks.size import is_large
 from fedbucket.tables.blocks.table import BlockRows, MemoryRows, TableRows
 from fedbucket.tables.columns import Split
 from fedbucket.tables.encoding import Floats
+from fedbucket.tables.fitness import describe_negative_amounts
 from fedbucket.tables.holdout import HELD_OUT
 from fedbucket.tables.sources import declaration_of, fingerprint
 from fedbucket.tables.verdict import has_too_many_malformed, skipping_malformed
@@ -136,7 +137,7 @@ class TableSums:
         facts = self.read(settings)
         uses_held_out = self._apply_min_rows(assignment, facts)
         if round_ == 0:
-            for note in self._list_notes(facts.rows, settings):
+            for note in [*self._list_notes(facts.rows, settings), *_note_negative_amounts(facts.rows, settings)]:
                 log.warning("%s: %s", client, note)
         has_blocks = isinstance(facts.rows, BlockRows)
         summary = facts.summary if has_blocks and settings.sends_exact_sums else np.zeros(0)
@@ -229,6 +230,14 @@ class TableSums:
         if self._cache is not None and in_bucket(self._settings.data) and path.is_relative_to(self._cache):
             return path.relative_to(self._cache)
         return fingerprint(path)
+
+
+def _note_negative_amounts(rows: TableRows, settings: FederationSettings) -> list[str]:
+    table = settings.table
+    if table is None or not table.has_log_link:
+        return []
+    negative = sum(int((side.values[table.target] < 0).sum()) for part in rows.parts() for side in part)
+    return describe_negative_amounts(table, negative)
 
 
 def _is_counted_differently(settings: FederationSettings, declared: int, trained: int) -> bool:

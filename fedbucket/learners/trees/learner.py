@@ -135,4 +135,7 @@ class TreesLearner(SumLearner):
             return self._evaluation.sum_rows(index, state, model.outputs(rows.values), targets, rows.weights)
         with np.errstate(over="ignore"):
             observed = np.clip((targets - model.centre) / model.scale, -1e100, 1e100)
-        return self._evaluation.sum_rows(index, state, model.scores(rows.values)[:, 0], observed, rows.weights)
+        predicted = model.scores(rows.values)[:, 0]
+        if self.study.table.never_negative:
+            predicted = np.maximum(predicted, -model.centre / model.scale)
+        return self._evaluation.sum_rows(index, state, predicted, observed, rows.weights)

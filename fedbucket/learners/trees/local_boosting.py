@@ -5,6 +5,7 @@ one adds one tree at a time. Both give `BoostedTrees`.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -13,6 +14,7 @@ from numpy.typing import NDArray
 
 from fedbucket.exchange.settings import Category, Table
 from fedbucket.learners.personalization import measure_loss
+from fedbucket.learners.sums.link import find_balancing_shift, measure_tweedie_loss, read_offsets
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.binning import LARGEST, as_float32, bin_rows, choose_cuts
 from fedbucket.learners.trees.forest import LEAVES, UNUSED, Forest, Indices, count_words, pack_sides, round_increments
@@ -27,6 +29,7 @@ _PROGRESS = 0.002  # share of the validation loss
 _ROW_SHARE, _MOST_ROWS = 0.8, 20_000  # that choose the splits of one tree; all rows give its leaves' values
 _FEWEST_CUTS, _MOST_CUTS = 32, 254
 _LEAST_ROWS, _LEAST_CURVATURE = 5.0, 0.3  # of a leaf, for a numeric target and for classes
+_SMALLEST_MEAN = 1e-12  # of amounts, which may all be 0 at a site
 _SKETCH = 4  # random projections that stand for the residuals of more classes (Iosipoi and Vakhrushev, 2022)
 
 
@@ -49,7 +52,8 @@ def fit_boosting(
     """Return the trees of all rows, and the scores of each fold's rows from trees that were fitted without them.
 
     Args:
-        validated: the rows of each fold. The scores have their order, and a numeric target's unit.
+        validated: the rows of each fold. The scores have their order, and a numeric target's unit. Under the log link,
+            they are logarithms of the amount per unit of exposure.
     """
     cuts, fits, random = _place_cuts(table, rows, effort.rows_per_cut), 1 + len(validated), default_rng(seed)
     binned, (observed, centre, scale) = _bin_inputs(table, cuts, rows), _encode_targets(table, rows)
@@ -57,10 +61,14 @@ def fit_boosting(
     is_fitted = np.ones((fits, len(rows)), bool)
     is_fitted[held] = False
     intercepts = np.array([_choose_intercept(table, observed[own]) for own in is_fitted])
-    scores = np.repeat(intercepts[:, None, :], len(rows), axis=1)
+    offsets = read_offsets(table, rows)
+    log_exposure = float(np.log(np.exp(offsets).mean()))
+    offsets -= log_exposure
+    centre -= log_exposure
+    scores = intercepts[:, None, :] + offsets
     targets = rows.values[table.target][held[1]] if table.classes else observed[held[1], 0]
     trees: list[tuple[list[Division], Floats]] = []
-    best_scores, losses = scores[held], [measure_loss(scores[held], targets)[0]]
+    best_scores, losses = scores[held], [_sum_losses(table, scores[held], targets)]
     while len(trees) < effort.most_trees and not _has_stalled(losses, effort.patience):
         residuals, curvatures = _differentiate(table, scores, observed)
         sample = _draw_sample(table, is_fitted, residuals, curvatures, random)
@@ -70,12 +78,22 @@ def fit_boosting(
         values = round_increments(effort.rate * steps)
         scores += values.take(leaves, axis=0)
         trees.append((divisions, values[:LEAVES]))
-        losses.append(measure_loss(scores[held], targets)[0])
+        losses.append(_sum_losses(table, scores[held], targets))
         if losses[-1] < min(losses[:-1]):
             best_scores = scores[held]
     kept = round(_MORE_TREES * int(np.argmin(losses)))
     forest = _build_forest(count_bins(table, cuts), trees[:kept], intercepts[0])
-    return BoostedTrees(table, forest, cuts, centre, scale), centre + scale * best_scores
+    model = BoostedTrees(table, forest, cuts, centre, scale)
+    if table.has_log_link:  # trees that stop early predict too small a total
+        shift = find_balancing_shift(model.outputs(rows.values), rows.values[table.target])
+        model = replace(model, centre=centre + shift)
+    return model, model.centre + scale * (best_scores - offsets[held[1]])
+
+
+def _sum_losses(table: Table, scores: Floats, targets: Floats) -> float:
+    if table.has_log_link:
+        return float(measure_tweedie_loss(scores[:, 0], targets)[0].sum())
+    return measure_loss(scores, targets)[0]
 
 
 def _has_stalled(losses: Sequence[float], patience: int) -> bool:
@@ -87,6 +105,8 @@ def _place_cuts(table: Table, rows: Columns, rows_per_cut: int) -> Floats:
     most = int(np.clip(len(rows) // rows_per_cut, _FEWEST_CUTS, _MOST_CUTS))
     cuts = np.full((len(numbers), most), LARGEST)
     for own, (name, column) in zip(cuts, numbers.items(), strict=True):
+        if name == table.exposure_column:
+            continue
         values = as_float32(column, rows.values[name])
         distinct, counts = np.unique(values[~np.isnan(values)], return_counts=True)
         chosen = choose_cuts((distinct[:-1] + distinct[1:]) / 2, counts.astype(np.float64), most)
@@ -108,11 +128,16 @@ def _encode_targets(table: Table, rows: Columns) -> tuple[Floats, float, float]:
     if classes:
         indicators = np.eye(classes)[targets]
         return indicators[:, 1:] if classes == 2 else indicators, 0.0, 1.0
+    if table.has_log_link:
+        mean = max(float(targets.mean()), _SMALLEST_MEAN)
+        return targets[:, None] / mean, float(np.log(mean)), 1.0
     centre, scale = float(targets.mean()), float(targets.std()) or 1.0
     return (targets[:, None] - centre) / scale, centre, scale
 
 
 def _choose_intercept(table: Table, observed: Floats) -> Floats:
+    if table.has_log_link:
+        return np.zeros(1)
     if not table.classes:
         return round_increments(observed.mean(axis=0))
     counts = observed.sum(axis=0) + 0.5
@@ -122,6 +147,9 @@ def _choose_intercept(table: Table, observed: Floats) -> Floats:
 
 def _differentiate(table: Table, scores: Floats, observed: Floats) -> tuple[Floats, Floats]:
     """Return the residuals and curvatures, shape (fits, n, outputs)."""
+    if table.has_log_link:
+        _, slopes, curvatures = measure_tweedie_loss(scores, observed)
+        return -slopes, curvatures
     if not table.classes:
         return observed - scores, np.ones_like(scores)
     outputs = scores.shape[2]

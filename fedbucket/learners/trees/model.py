@@ -8,6 +8,7 @@ import numpy as np
 from fedbucket.exchange.errors import InvalidTensorFile
 from fedbucket.exchange.settings import Category, Table
 from fedbucket.exchange.sums import State
+from fedbucket.learners.sums.link import predict_values
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.binning import bin_rows
 from fedbucket.learners.trees.forest import Forest
@@ -36,7 +37,7 @@ class BoostedTrees:
 
     Attributes:
         cuts: shape (numeric inputs, bins − 2).
-        centre, scale: turn a regression's score into the target's unit.
+        centre, scale: turn a regression's score into the target's unit or, under the log link, its logarithm.
     """
 
     table: Table
@@ -64,4 +65,6 @@ class BoostedTrees:
     def outputs(self, rows: Parsed) -> Floats:
         """Return class probabilities, shape (n, classes), or the predicted values of a regression, shape (n, 1)."""
         scores = self.scores(rows)
-        return class_probabilities(scores) if self.table.classes else self.centre + self.scale * scores
+        if self.table.classes:
+            return class_probabilities(scores)
+        return predict_values(self.table, self.centre + self.scale * scores, rows)

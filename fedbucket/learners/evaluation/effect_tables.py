@@ -1,0 +1,64 @@
+"""The effects of a model's columns, pairs and sites as tables of numbers, on the scale of its scores."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from fedbucket.exchange.settings import Table
+from fedbucket.models.column_effects import Effect, PairEffect, SiteEffect
+from fedbucket.models.input_check import format_value
+from fedbucket.results.stored_tables import DataTable
+
+
+def tabulate_effects(
+    table: Table, effects: Sequence[Effect], pairs: Sequence[PairEffect], sites: Sequence[SiteEffect]
+) -> list[DataTable]:
+    """Return those of the tables importance, effects, pair-effects and site-effects that have rows."""
+    importances = [(effect.column, effect.importance) for effect in effects]
+    by_column = [row for effect in effects for row in _list_column(table, effect)]
+    by_pair = [row for pair in pairs for row in _list_pair(table, pair)]
+    by_site = [(site.site, *cells) for site in sites for cells in _list_outputs(table, site.values)]
+    about = ("outcome", "effect", "scale")
+    tables = [
+        DataTable("importance", ("column", "importance"), importances),
+        DataTable("effects", ("column", "value", "level", *about), by_column),
+        DataTable("pair-effects", ("first", "first_at", "second", "second_at", *about), by_pair),
+        DataTable("site-effects", ("site", *about), by_site),
+    ]
+    return [data for data in tables if data.rows]
+
+
+def _list_column(table: Table, effect: Effect) -> Iterator[tuple[Any, ...]]:
+    """Yield a row per point and output. A number is in `value`, and a category or a date in `level`."""
+    points = [
+        (_write_point(table, effect.column, at), values) for at, values in zip(effect.at, effect.values, strict=True)
+    ]
+    if effect.otherwise and effect.kind == "category":
+        points.append(("(any other)", effect.otherwise))
+    elif effect.otherwise and any(effect.otherwise):
+        points.append(("(missing)", effect.otherwise))
+    for point, values in points:
+        place = (None, point) if isinstance(point, str) else (point, None)
+        for cells in _list_outputs(table, values):
+            yield effect.column, *place, *cells
+
+
+def _list_pair(table: Table, pair: PairEffect) -> Iterator[tuple[Any, ...]]:
+    first, second = pair.columns
+    for first_at, values in zip(pair.at[0], pair.values, strict=True):
+        for second_at, value in zip(pair.at[1], values, strict=True):
+            (cells,) = _list_outputs(table, [value])
+            yield first, _write_point(table, first, first_at), second, _write_point(table, second, second_at), *cells
+
+
+def _write_point(table: Table, name: str, point: Any) -> Any:
+    column = table.columns[name]
+    return format_value(column, point) if column.kind == "date" else point
+
+
+def _list_outputs(table: Table, values: Sequence[float]) -> list[tuple[str, float, str]]:
+    """Return the outcome, the effect and the scale of each score."""
+    if len(table.classes) > 2:
+        return [(name, value, "logit") for name, value in zip(table.classes, values, strict=True)]
+    if table.classes:
+        return [(table.classes[1], values[0], "log-odds")]
+    return [(table.target, values[0], "log" if table.has_log_link else "value")]

@@ -1,0 +1,57 @@
+"""From a regression's scores to its predictions, and the loss under the log link.
+
+That loss is half of Tweedie's deviance with power 1.5, which suits amounts with exact zeros and a long tail.
+"""
+
+from dataclasses import replace
+
+import numpy as np
+
+from fedbucket.exchange.settings import Table
+from fedbucket.tables.columns import Columns, Parsed
+from fedbucket.tables.encoding import Floats
+
+LARGEST_LOG = 200.0  # of a prediction, so that sums and squares of predictions stay finite
+
+
+def predict_values(table: Table, scores: Floats, rows: Parsed) -> Floats:
+    """Return the predictions for scores of shape (n, 1). A missing or negative exposure gives NaN."""
+    if not table.has_log_link:
+        return np.maximum(scores, 0.0) if table.never_negative else scores
+    rates: Floats = np.exp(np.minimum(scores, LARGEST_LOG))
+    if table.exposure_column is None:
+        return rates
+    exposures = rows[table.exposure_column][:, None]
+    return np.where(exposures >= 0, rates * exposures, np.nan)
+
+
+def read_offsets(table: Table, rows: Columns) -> Floats:
+    """Return the logarithm of each row's exposure, shape (n, 1); zeros for a model without one."""
+    if table.exposure_column is None:
+        return np.zeros((len(rows), 1))
+    exposures = np.fmax(rows.values[table.exposure_column], np.exp(-LARGEST_LOG))
+    return np.asarray(np.log(exposures)[:, None], np.float64)
+
+
+def without_negative_amounts(table: Table, rows: Columns) -> Columns:
+    """Return the rows as a model with the log link takes them: a negative amount counts as 0."""
+    if not table.has_log_link:
+        return rows
+    amounts = np.maximum(rows.values[table.target], 0.0)
+    return replace(rows, values={**rows.values, table.target: amounts})
+
+
+def measure_tweedie_loss(log_means: Floats, amounts: Floats) -> tuple[Floats, Floats, Floats]:
+    """Return each row's loss, and its first and second derivative by the logarithm of the prediction."""
+    roots = np.exp(np.clip(log_means, -LARGEST_LOG, LARGEST_LOG) / 2)
+    losses = 2 * (roots - np.sqrt(amounts)) ** 2 / roots
+    return losses, roots - amounts / roots, (roots + amounts / roots) / 2
+
+
+def find_balancing_shift(predicted: Floats, amounts: Floats) -> float:
+    """Return the logarithm of the factor that makes predictions add up to the amounts.
+
+    One more row with the mean prediction keeps it finite where all amounts are 0.
+    """
+    prior = max(float(predicted.mean()), np.exp(-LARGEST_LOG))
+    return float(np.log((amounts.sum() + prior) / (predicted.sum() + prior)))

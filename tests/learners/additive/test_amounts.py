@@ -1,0 +1,197 @@
+"""The log link: totals, exposures, absent sites, the released ratio, and its warnings."""
+
+from dataclasses import replace
+
+import numpy as np
+import onnxruntime
+import pandas as pd
+import pytest
+
+from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.learners.additive.baseline import fit_sites_without_noise
+from fedbucket.learners.additive.kind import AdditiveKind
+from fedbucket.learners.evaluation.total_sums import RATIO, SHARE_ABOVE_CAP
+from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.plans import learner_for
+from fedbucket.models.onnx_export import to_onnx
+from fedbucket.tables.columns import Split
+from fedbucket.tables.fitness import assess
+from tests.support.tables import NUMERIC, columns_of, table_of, write_csv
+
+INPUTS = {"risk": NUMERIC, "size": NUMERIC, "years": NUMERIC}
+LOG_LINK = {"method": 2, "link": "log", "site_effects": True}
+TABLE = table_of(INPUTS, 0, **LOG_LINK)
+EXPOSED = table_of(INPUTS, 0, **LOG_LINK, exposure_column="years", include={"years": {"above": 0}})
+
+
+def draw(count, seed=0, unit=100.0, positive=0.3, spread=0.7):
+    generator = np.random.default_rng(seed)
+    risk, size = generator.uniform(-1, 1, (2, count))
+    years = generator.uniform(0.2, 3, count)
+    amounts = unit * years * np.exp(risk + generator.normal(0, spread, count))
+    return columns_of(risk=risk, size=size, years=years, y=amounts * (generator.random(count) < positive))
+
+
+def fit(sites, table=TABLE, noise_sd=1.2, absent=None, held_out=None):
+    """Return the model. `absent` has the missing sites by the kind of round."""
+    size = sum(rows.weights.sum() for rows in sites.values())
+    learner = learner_for(Study(table, 10, round(size), noise_sd, tuple(sites)))
+    state = learner.initial_state()
+    generator = np.random.default_rng(0)
+    for round_, planned in enumerate(learner.plan):
+        missing = tuple((absent or {}).get(planned.kind, ()))
+        deviation = learner.study.noise_at(planned.share)
+        values = generator.normal(0, deviation, planned.size)
+        for site in sorted(sites.keys() - missing):
+            values += learner.for_site(site).row_sum(round_, state, Split(sites[site], held_out or sites[site]))
+        total = Total(values, deviation, 1 - len(missing) / len(sites), absent=missing)
+        state = learner.advance(round_, state, total if total.coverage else None)
+    return AdditiveKind.load(TableModelFile(table, state, "a test"), "the model")
+
+
+def measure_ratio(model, rows):
+    return model.predictor.outputs(rows.values).sum() / rows.values["y"].sum()
+
+
+def with_values(rows, **changed):
+    return replace(rows, values=rows.values | changed)
+
+
+@pytest.mark.parametrize(("noise_sd", "unit", "tolerance"), [(1.2, 1e-4, 0.1), (1.2, 1e8, 0.1), (0.0, 100.0, 1e-6)])
+def test_predictions_of_mostly_zero_amounts_add_up(noise_sd, unit, tolerance):
+    rows = draw(5000, unit=unit, positive=0.15)
+    assert measure_ratio(fit({"a": rows}, noise_sd=noise_sd), rows) == pytest.approx(1, abs=tolerance)
+
+
+@pytest.mark.parametrize("absent", [{}, {"level": "a"}, {"magnitudes": "b"}])
+def test_a_site_effect_is_a_factor_even_if_a_site_misses_rounds(absent):
+    sites = {"a": draw(2000, positive=1), "b": draw(2000, 1, unit=800, positive=1)}
+    model = fit(sites, absent=absent)
+    for site, rows in sites.items():
+        assert measure_ratio(model.at_site(site), rows) == pytest.approx(1, abs=0.15)
+
+
+def test_a_person_with_two_equal_rows_counts_as_one_row():
+    rows = draw(2000)
+    doubled = replace(rows.take(np.repeat(np.arange(2000), 2)), weights=np.full(4000, 0.5))
+    expected = fit({"a": rows}).evaluation.metrics[RATIO].ends
+    assert fit({"a": doubled}).evaluation.metrics[RATIO].ends == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("is_personalized", [False, pytest.param(True, marks=pytest.mark.lengthy)])
+def test_predictions_and_onnx_are_proportional_to_the_exposure(is_personalized):
+    rows = draw(2000, positive=0.8)
+    model = fit({"a": rows}, EXPOSED)
+    if is_personalized:
+        model = model.personalize(pd.DataFrame(rows.values))
+    cases = {"risk": np.zeros(5), "size": np.zeros(5), "years": np.array([1, 20, 0, -1, np.nan])}
+    predicted = model.predictor.outputs(cases)[:, 0]
+    assert predicted[0] == pytest.approx(80 * np.exp(0.7**2 / 2), rel=0.25)
+    np.testing.assert_allclose(predicted / predicted[0], [1, 20, 0, np.nan, np.nan])
+    np.testing.assert_allclose(onnxruntime.InferenceSession(to_onnx(model)).run(None, cases)[0], predicted)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("positive", [0.0, 0.3])
+def test_personalised_amounts_are_positive_and_add_up(positive):
+    own = draw(500, 1, unit=10, positive=positive, spread=1.5)
+    predicted = fit({"a": draw(2000)}).personalize(pd.DataFrame(own.values)).predictor.outputs(own.values)
+    assert predicted.min() > 0
+    assert predicted.mean() == pytest.approx(own.values["y"].mean(), abs=0.3)
+
+
+def test_the_identity_link_predicts_no_negative_value_only_if_told_so():
+    rows = draw(2000, positive=1, spread=0.1)
+    cases = {name: rows.values[name] for name in INPUTS}
+    assert fit({"a": rows}, table_of(INPUTS, 0, method=2)).predictor.outputs(cases).min() < 0
+    model = fit({"a": rows}, table_of(INPUTS, 0, method=2, never_negative=True))
+    assert model.predictor.outputs(cases).min() == 0
+    assert onnxruntime.InferenceSession(to_onnx(model)).run(None, cases)[0].min() == 0
+
+
+def test_no_sum_distinguishes_a_negative_amount_from_zero():
+    rows = draw(300)
+    refunds = with_values(rows, y=np.where(rows.values["y"] == 0, -50.0, rows.values["y"]))
+    learner = learner_for(Study(TABLE, 2, 300, 1.0, pair_rounds=3))
+    for round_, state in enumerate(honest_states(learner, rows)):
+        expected = learner.row_sum(round_, state, Split(rows, rows))
+        np.testing.assert_array_equal(learner.row_sum(round_, state, Split(refunds, refunds)), expected)
+
+
+def test_negative_amounts_get_a_local_note_and_no_refusal(tmp_path):
+    ranged = TABLE.columns["y"].model_copy(update={"range": (0.0, 1e4)})
+    table = TABLE.model_copy(update={"columns": TABLE.columns | {"y": ranged}})
+    fitness = assess(write_csv(tmp_path / "a.csv", table, draw(50, unit=-100, positive=1)), table)
+    assert fitness.problems == []
+    assert "50\xa0negative values" in " ".join(fitness.notes)
+
+
+@pytest.mark.parametrize("probes", [8, pytest.param(100, marks=pytest.mark.lengthy)])
+def test_a_row_is_bounded_with_sites_pairs_and_an_exposure_for_any_state(probes):
+    learner = learner_for(Study(EXPOSED, 2, 300, 1.0, ("a", "b"), pair_rounds=3)).for_site("b")
+    generator = np.random.default_rng(0)
+    for round_, honest in enumerate(honest_states(learner, draw(300))):
+        for _ in range(probes):
+            row = made_up_rows(EXPOSED, 1, generator, extreme=0.3)
+            assert np.linalg.norm(learner.row_sum(round_, hostile_state(honest, generator), Split(row, row))) <= 1
+
+
+@pytest.mark.parametrize("amount", [0.0, 1e30])
+def test_a_row_beyond_every_cap_stays_within_the_bound(amount):
+    learner = learner_for(Study(TABLE, 2, 300, 1.0))
+    row = with_values(draw(1), y=np.array([amount]))
+    inflated = {"model.intercept": np.array([40.0]), "model.ceiling": np.array([40.0])}
+    for round_, state in enumerate(honest_states(learner, draw(300))):
+        if learner.plan[round_].kind in ("level", "evaluation"):
+            assert 0.7 < np.linalg.norm(learner.row_sum(round_, state | inflated, Split(row, row))) <= 1
+
+
+def test_a_light_tail_gets_a_two_sided_interval_and_no_warning():
+    rows = draw(5000, positive=1, spread=0.3)
+    model = fit({"a": rows})
+    low, high = model.evaluation.metrics[RATIO].ends
+    assert 0.9 < low < measure_ratio(model, rows) < high < 1.1
+    assert model.warnings == ()
+
+
+def test_an_extreme_tail_makes_the_ratio_an_upper_bound_with_a_warning():
+    rows = draw(4000, spread=3.0)
+    model = fit({"a": rows})
+    low, high = model.evaluation.metrics[RATIO].ends
+    assert low == 0 < measure_ratio(model, rows) < high
+    share = np.mean(rows.values["y"] > model.evaluation.capping.cap)
+    assert model.evaluation.metrics[SHARE_ABOVE_CAP].value == pytest.approx(share, abs=0.004)
+    assert "too low" in " ".join(model.warnings)
+
+
+@pytest.mark.parametrize(
+    ("positive", "options", "warning"),
+    [
+        (0.01, {"noise_sd": 5.0}, "Too few positive amounts"),
+        (0.5, {"absent": {"level": "a"}}, "on average"),
+        (1.0, {"held_out": draw(1000, unit=200, positive=1)}, "too low on average on held-out rows"),
+    ],
+)
+def test_a_model_with_a_wrong_total_warns(positive, options, warning):
+    assert warning in " ".join(fit({"a": draw(3000, positive=positive)}, **options).warnings)
+
+
+def test_the_pooled_baseline_knows_the_site():
+    effects = fit_sites_without_noise(TABLE, {"a": draw(500), "b": draw(500, unit=800)}).site_effects
+    assert np.exp(effects["b"] - effects["a"]) == pytest.approx(8, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("classes", "settings", "path"),
+    [
+        (2, LOG_LINK, "table.link"),
+        (0, LOG_LINK | {"model": "trees"}, "table.link"),
+        (0, {"exposure_column": "years"}, "table.exposure_column"),
+        (0, LOG_LINK | {"exposure_column": "y"}, "table.exposure_column"),
+        (0, LOG_LINK | {"exposure_column": "years", "include": {"years": {"at_least": 0}}}, "table.include.years"),
+    ],
+)
+def test_conflicting_settings_are_named(classes, settings, path):
+    (conflict,) = table_of(INPUTS, classes, **settings).contradictions()
+    assert conflict.startswith(path)

@@ -1,0 +1,47 @@
+"""The private fit of well-separated classes."""
+
+import numpy as np
+import pytest
+from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import log_loss
+
+from fedbucket.learners.additive import multiclass_newton
+from fedbucket.learners.additive.evaluation import list_warnings
+from tests.support.tables import NUMERIC, columns_of, fit, table_of
+
+
+def fit_clusters(classes, decay, solver=2):
+    """Return the log loss, that of a multinomial regression without noise, and the warnings."""
+    generator = np.random.default_rng(1)
+    shares = decay ** np.arange(classes) + 0.05
+    labels = generator.choice(classes, 6000, p=shares / shares.sum())
+    points = generator.uniform(-5, 5, (classes, 2))[labels] + generator.normal(0, 0.45, (6000, 2))
+    rows = columns_of(length=points[:, 0], mass=points[:, 1], y=labels)
+    table = table_of({"length": NUMERIC, "mass": NUMERIC}, classes, method=2, solver=solver)
+    model, state = fit(table, rows, clients=1)
+    reference = LogisticRegression(solver="newton-cholesky").fit(points[:2000], labels[:2000]).predict_proba(points)
+    return (
+        log_loss(labels, model.outputs(rows.values)),
+        log_loss(labels, reference),
+        " ".join(list_warnings(table, state)),
+    )
+
+
+@pytest.mark.parametrize("decay", [1.0, 0.75])
+@pytest.mark.parametrize("classes", [3, 12, pytest.param(50, marks=pytest.mark.lengthy)])
+def test_the_fit_converges(classes, decay):
+    loss, reference, warnings = fit_clusters(classes, decay)
+    assert loss < 1.2 * reference + 0.03
+    assert warnings == ""
+
+
+def test_a_started_study_keeps_its_solver_and_is_told_of_the_new_one():
+    loss, reference, warnings = fit_clusters(16, 0.75, solver=1)
+    assert loss > 1.5 * reference
+    assert "solver = 2" in warnings
+
+
+def test_a_fit_that_ends_worse_warns(monkeypatch):
+    monkeypatch.setattr(multiclass_newton, "_STEEP", np.inf)
+    monkeypatch.setattr(multiclass_newton, "_MOMENTUM", 2.0)
+    assert "ended worse" in fit_clusters(16, 0.75)[2]
