@@ -29,7 +29,7 @@ from fedbucket.exchange.settings.models import MODELS
 from fedbucket.exchange.settings.regression import AUTO
 from fedbucket.exchange.settings.validation import Score
 from fedbucket.learners.kinds import request_named
-from fedbucket.learners.proposals.defaults import ADDITIONS, MECHANISM, choose_unit, propose_privacy
+from fedbucket.learners.proposals.defaults import ADDITIONS, MECHANISM, TARGET_SETTINGS, choose_unit, propose_privacy
 from fedbucket.learners.proposals.options import FindModel
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
@@ -171,6 +171,8 @@ class StudyForm:
         table["columns"] = {name: column for name, column in table["columns"].items() if name in kept}
         table["ignore"] = [name for name in (*table.get("ignore", ()), *dropped) if name not in kept]
         table["learned"] = [name for name in table.get("learned", ()) if name in kept]
+        if table.get("exposure_column") in dropped:
+            del table["exposure_column"]
         return draft
 
     def _apply_words(self, table: dict[str, Any]) -> None:
@@ -337,6 +339,9 @@ def _count_levels(column: object) -> int:
 def _move_target(table: dict[str, Any], target: str) -> None:
     """Make another column the target, so that the earlier one is kept or dropped like any other."""
     columns: Mapping[str, Any] = table["columns"]
+    if target != table["target"]:
+        for name in TARGET_SETTINGS:
+            table.pop(name, None)
     table["target"] = target
     table["task"] = "classification" if columns[target]["kind"] == "category" else "regression"
 

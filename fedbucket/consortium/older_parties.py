@@ -40,6 +40,8 @@ def _fail_on_aliased_terms(content: dict[str, Any]) -> None:
 OPTIONAL: Sequence[OptionalFeature] = (
     OptionalFeature("pairwise interactions", ("table.pairs",)),
     OptionalFeature("the effect per site", ("table.site_effects",)),
+    OptionalFeature("the floor of 0 for predictions", ("table.never_negative",)),
+    OptionalFeature("the solver that converges with many classes", ("table.solver",)),
     OptionalFeature(
         "the recovery from terms that are inseparable from site",
         ("table.glm.version", "table.survival.version"),

@@ -14,11 +14,17 @@ from fedbucket.exchange.masking.numbers import noises
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.offers import Offer, select_offers
 from fedbucket.exchange.settings import FederationSettings, Table, check_identifier, validate
-from fedbucket.exchange.settings.models import MODELS, REPORTS, SUM_MODELS
+from fedbucket.exchange.settings.models import MODELS, REGRESSIONS, REPORTS, SUM_MODELS
 from fedbucket.exchange.settings.optional_masks import are_masks_optional, find_fallback_quorum, warn_of_dropped_masks
 from fedbucket.exchange.settings.reading import apply_change
 from fedbucket.learners.kinds import request_named
-from fedbucket.learners.proposals.defaults import ADDITIONS, FEWEST_MASKED, choose_epsilon, choose_methods
+from fedbucket.learners.proposals.defaults import (
+    ADDITIONS,
+    FEWEST_MASKED,
+    TARGET_SETTINGS,
+    choose_epsilon,
+    choose_methods,
+)
 from fedbucket.learners.proposals.labels import add_labels
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
@@ -306,6 +312,11 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
     model = _find_sum_model(content)
     for name in ADDITIONS:
         if model != DEFAULT_MODEL and f"table.{name}" not in request.changes:
+            table.pop(name, None)
+    for name in TARGET_SETTINGS:
+        is_read = model == DEFAULT_MODEL or (name == "never_negative" and model not in (*REPORTS, *REGRESSIONS))
+        is_outdated = "table.target" in request.changes and name != "solver"
+        if (is_outdated or not is_read) and f"table.{name}" not in request.changes:
             table.pop(name, None)
     # Members of 0.2.0 cannot read the setting. A study that needs 0.3.0 anyway keeps it for the counts derived from it.
     is_useful = model is not None and (MODELS[model].is_descriptive or table.get("holdout") == "secret")

@@ -5,6 +5,7 @@ from collections.abc import Collection
 
 from fedbucket.exchange.errors import RequestError
 from fedbucket.learners.proposals.request import ModelRequest, Scope
+from fedbucket.learners.proposals.unsupported import refuse_formula
 from fedbucket.tables.normalising import match_name
 from fedbucket.tables.persons import find_persons
 from fedbucket.tables.sites import Sites
@@ -18,10 +19,13 @@ def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
     named = _find_named(sites.names, request, scope)
     for name in [name for name in sites.names if name not in named and sites.names_site(name)]:
         sites.leave_out(name, "only names the site")
-    if scope.columns is None:
+    refuse_formula("target", scope.target or "", sites.names)
+    columns = request.only_inputs or scope.columns
+    if columns is None:
         return
-    kept = {match_name(name, sites.names) for name in scope.columns}
+    kept = {match_name(name, sites.names) for name in columns}
     for name in sorted(kept - set(sites.names)):
+        refuse_formula("columns", name, sites.names)
         raise RequestError("columns", f"expected some of the columns {some(sites.names, 10)}, got {name!r}")
     persons = find_persons(sites, sites.names) if scope.person is None else None
     kept |= named | ({persons.column} if persons else set())

@@ -1,16 +1,19 @@
 """Which rows of its files a proposed study would leave out."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.notices import Notice
 from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.tables.checking import Checked
 from fedbucket.tables.exclusions import OutcomeLosses, warn_of_many
+from fedbucket.tables.fitness import describe_negative_amounts
 from fedbucket.tables.proposal import Proposal
 from fedbucket.tables.sources import Source
 from fedbucket.tables.streaming import stream_rows
+from fedbucket.wording import count, some
 
 
 def note_left_out_rows(proposal: Proposal, sources: Mapping[str, Source], checked: Mapping[str, Checked]) -> Proposal:
@@ -39,4 +42,26 @@ def note_left_out_rows(proposal: Proposal, sources: Mapping[str, Source], checke
         for client, own in losses.items():
             where = f" at {client}"
             notices += [*own.warn(where), *warn_of_many(table, [checked[client]], own.lost, where)]
+    notices += _warn_of_targets(proposal, checked, has_warned=bool(notices))
     return replace(proposal, without_rows=empty, notices=(*proposal.notices, *notices))
+
+
+def _warn_of_targets(proposal: Proposal, checked: Mapping[str, Checked], has_warned: bool) -> Iterator[Notice]:
+    """Yield warnings of rows without a usable target or exposure, however few, and of negative amounts."""
+    table = proposal.table
+    lost = sum(site.without_target for site in checked.values())
+    if lost and proposal.rare:
+        classes = some([repr(level) for level in proposal.rare])
+        sentence = f"The study leaves out {count(lost, 'row')} whose {table.target!r} is missing or rare ({classes})."
+        yield Notice("rows-left-out", sentence, remedy="To keep rare classes, merge them.")
+    elif lost and not has_warned:
+        needed = " or ".join(repr(name) for name in (table.outcome, table.person) if name)
+        yield Notice("rows-left-out", f"The study leaves out {count(lost, 'row')} without a usable {needed}.")
+    excluded = sum(site.excluded for site in checked.values())
+    if excluded and table.exposure_column is not None:
+        others = ", or outside the criteria" if len(table.include) > 1 else ""
+        sentence = f"The study leaves out {count(excluded, 'row')} without a usable {table.exposure_column!r}{others}."
+        yield Notice("rows-left-out", sentence, "An exposure must be positive.")
+    negative = sum(site.columns[table.target].negative for site in checked.values() if site.columns)
+    for note in describe_negative_amounts(table, negative):
+        yield Notice("data-doubt", note)

@@ -42,6 +42,8 @@ def _format_settings(table: Table) -> Iterator[str]:
     comments["outcome_required"] = "  # the target was guessed, so counts and baseline tables keep rows without it"
     comments["pairs"] = '          # pairwise interactions: true, false, or "auto" if the rows and the noise allow them'
     comments["site_effects"] = "     # an intercept per site, which shows each site's size and outcome rate"
+    comments["link"] = '            # effects are factors; with "identity" they add up'
+    comments["never_negative"] = "   # no prediction is below 0"
     if not table.uses_sums:
         comments["model"] = '          # or "mlp", with a hidden layer'
     for name, value in table.model_dump(mode="json").items():

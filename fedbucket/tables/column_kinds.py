@@ -30,6 +30,7 @@ from fedbucket.tables.value_counts import (
 )
 
 ROW_NUMBER = "is an identifier: it counts the rows"
+MANY_CODES = "different values, too many to use unasked"
 _MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
 _UNLIKELY_REPEATS = 20  # expected among random integers, so that none occurs with a probability of e⁻²⁰
 _SPARSEST = 100  # integers per row in the span of row numbers; of random ones, one in 200 would then be a repeat
@@ -71,9 +72,9 @@ def propose_target(file: Path, name: str, counts: Seen, task: str | None = None)
 
 
 def propose_input(
-    name: str, counts: Seen, files: int, sampled_from: int = 0, is_coded: bool = False
+    name: str, counts: Seen, files: int, sampled_from: int = 0, is_coded: bool = False, is_requested: bool = False
 ) -> dict[str, Any] | str:
-    """Return an input's settings, or the reason to ignore it."""
+    """Return an input's settings, or the reason to ignore it. A requested category keeps all its common levels."""
     distinct = len(counts.words)
     if distinct < 2:
         return "has one value only" if distinct else "is empty"
@@ -93,26 +94,31 @@ def propose_input(
     if distinct == counts.present > MIN_EVIDENCE:
         return "is an identifier, or free text: it has another value in each row"
     if distinct > MAX_LEVELS and not has_common_codes(counts):
-        return f"is an identifier, or free text: it has {distinct:,} different values"
-    frequent = dict(counts.words.most_common(MAX_LEVELS))
+        if len(set(counts.common()) - {""}) < 2:
+            return f"is an identifier, or free text: it has {distinct:,} different values"
+        if not is_requested:
+            return f"has {distinct:,} {MANY_CODES}"
+    frequent = dict(counts.words.most_common(None if is_requested else MAX_LEVELS))
     common = [text for text in counts.common() if not text or text in frequent]
-    others = sum(counts.holders(text) for text in counts.words if text not in common)
+    others = sum(counts.holders(text) for text in counts.words.keys() - common)
     if not any(common) or (len(common) == 1 and others < FEWEST_PERSONS):
         return f"has fewer than two values that {FEWEST_PERSONS} persons share"
     return {"kind": "category", "levels": common}
 
 
-def propose_sampled_input(sites: Sites, name: str, counts: Seen, is_coded: bool) -> dict[str, Any] | str:
+def propose_sampled_input(
+    sites: Sites, name: str, counts: Seen, is_coded: bool, is_requested: bool = False
+) -> dict[str, Any] | str:
     """Do the same for a column of which only some rows were counted."""
     files, rows = len(sites.files), sum(each.survey.rows for each in sites.detections)
     if not sites.is_large:
-        return propose_input(name, counts, files, rows, is_coded)
+        return propose_input(name, counts, files, rows, is_coded, is_requested)
     # A thin sample of whole amounts has no repeats either, so only all rows tell them from row numbers.
-    proposed = propose_input(name, counts, files, rows * _SPARSEST, is_coded)
+    proposed = propose_input(name, counts, files, rows * _SPARSEST, is_coded, is_requested)
     if proposed == ROW_NUMBER:
         values = count_persons(sites.sources, name)
         if values.rows - values.count > values.rows / (10 * _SPARSEST):
-            return propose_input(name, counts, files, 0, is_coded)
+            return propose_input(name, counts, files, 0, is_coded, is_requested)
     return proposed
 
 

@@ -30,6 +30,7 @@ from fedbucket.tables.persons import (
 )
 from fedbucket.tables.reading import unnamed
 from fedbucket.tables.sites import Sites
+from fedbucket.tables.target_shapes import find_rare_class, is_count
 from fedbucket.tables.value_counts import FEWEST_PERSONS, MAX_LEVELS, Seen, count_values
 
 __all__ = ["FEWEST_PERSONS", "MOST_COLUMNS", "Proposal", "Seen", "choose_target", "count_values", "propose"]
@@ -53,6 +54,9 @@ class Proposal:
         persons: the counts of persons, if a column identifies them.
         without_rows: the clients that have no usable row.
         notices: what else the files show about the study.
+        codes: for each requested category of more than `MAX_LEVELS` values, its levels from the most frequent down.
+        is_count: whether a target of a few small integers was taken for a number.
+        has_rare_event: whether the event was chosen for being the rarer class.
     """
 
     table: Table
@@ -64,6 +68,9 @@ class Proposal:
     persons: Persons | None = None
     without_rows: Sequence[str] = ()
     notices: Sequence[Notice] = ()
+    codes: Mapping[str, Sequence[str]] = field(default_factory=dict, kw_only=True)
+    is_count: bool = field(default=False, kw_only=True)
+    has_rare_event: bool = field(default=False, kw_only=True)
 
 
 def propose(
@@ -73,6 +80,9 @@ def propose(
     person: str | None = None,
     categories: Collection[str] = (),
     task: str | None = None,
+    *,
+    requested: Collection[str] = (),
+    is_prediction: bool = False,
 ) -> Proposal:
     """Return a schema for the columns that all `files` have.
 
@@ -82,6 +92,8 @@ def propose(
         person: the column that identifies a person; None searches for one, and "" takes none.
         categories: inputs whose values are codes, even if they look like numbers or dates.
         task: "classification" or "regression"; None lets the target's values decide.
+        requested: inputs that the user has named. As categories, they may have any number of levels.
+        is_prediction: whether a small count is a number, and a rare class of two the event.
 
     Raises:
         TaskError: a file is not a table, or there is no usable target or input.
@@ -92,13 +104,17 @@ def propose(
     persons = None if person == "" else find_persons(sites, [name for name in names if name != target], person)
     seeks_person = person is None
     person = persons.column if persons and (person or persons.most_rows > 1) else None
-    counts = count_values(sites, target, person)
+    counts = count_values(sites, target, person, requested)
     refuse_data_as_header(files[0], counts)
     counts.pop(person or "", None)
     classes = counts.pop(target)
     target_column = propose_duration(sites, target, classes) or propose_target(files[0], target, classes, task)
+    may_be_count = is_prediction and task is None and "levels" in target_column and not sites.is_category(target)
+    has_count = may_be_count and is_count(target, classes)
+    if has_count:
+        target_column = propose_target(files[0], target, classes, "regression")
     target_column.pop("missing", None)
-    features, ignored = _propose_inputs(sites, counts, target, categories)
+    features, ignored = _propose_inputs(sites, counts, target, categories, requested)
     is_class = target_column["kind"] == "category"
     content: dict[str, Any] = {
         "version": 2,
@@ -112,7 +128,11 @@ def propose(
     if model in SUM_MODELS:
         inputs = {name: adapt_to_sums(column, counts[name]) for name, column in features.items()}
         content |= {"learned": [], "columns": {target: without_range(target_column)} | inputs}
-    _order_levels(sites, content["columns"], target)
+    codes = _rank_codes(features, counts, requested)
+    _order_levels(sites, {name: column for name, column in content["columns"].items() if name not in codes}, target)
+    event = _find_unnamed_event(sites, target, target_column.get("levels", ()), classes) if is_prediction else None
+    if event is not None:
+        content["columns"][target]["levels"] = put_last(target_column["levels"], event)
     rare = sorted(classes.words.keys() - target_column["levels"]) if is_class else ()
     doubtful = _list_doubts(sites, counts, content["columns"])
     if seeks_person and person is None:
@@ -122,15 +142,47 @@ def propose(
     }
     table = validate(Table, content | ({"person": person} if person else {}), str(files[0]))
     rare_levels = {name: len(left_out) for name, left_out in levels.items() if left_out}
-    return Proposal(table, ignored | sites.partial, rare, classes.absent, doubtful, rare_levels, persons)
+    return Proposal(
+        table,
+        ignored | sites.partial,
+        rare,
+        classes.absent,
+        doubtful,
+        rare_levels,
+        persons,
+        codes=codes,
+        is_count=has_count,
+        has_rare_event=event is not None,
+    )
+
+
+def _rank_codes(
+    features: Mapping[str, dict[str, Any]], counts: Mapping[str, Seen], requested: Collection[str]
+) -> dict[str, list[str]]:
+    """Return `Proposal.codes`."""
+    codes = {}
+    for name, column in features.items():
+        rows = counts[name].words
+        if name in requested and column["kind"] == "category" and len(rows) > MAX_LEVELS:
+            codes[name] = sorted(column["levels"], key=rows.__getitem__, reverse=True)
+    return codes
+
+
+def _find_unnamed_event(sites: Sites, target: str, levels: Sequence[str], counts: Seen) -> str | None:
+    """Return a rare class of two, unless their names or a declared order say which is the event."""
+    if find_event(levels) is not None or arrange_levels(levels, sites.list_orders(target)) is not None:
+        return None
+    return find_rare_class(levels, counts)
 
 
 def _propose_inputs(
-    sites: Sites, counts: Mapping[str, Seen], target: str, categories: Collection[str]
+    sites: Sites, counts: Mapping[str, Seen], target: str, categories: Collection[str], requested: Collection[str]
 ) -> tuple[dict[str, dict[str, Any]], dict[str, str]]:
     """Return the settings of each input, and why the other columns are ignored; raises TaskError without any input."""
     first = Path(sites.files[0])
-    proposed = {name: _propose_input(sites, name, each, name in categories) for name, each in counts.items()}
+    proposed = {
+        name: _propose_input(sites, name, each, name in categories, name in requested) for name, each in counts.items()
+    }
     ignored = {name: reason for name, reason in proposed.items() if isinstance(reason, str)}
     features = {name: column for name, column in proposed.items() if isinstance(column, dict)}
     features |= {
@@ -155,12 +207,13 @@ def _list_doubts(sites: Sites, counts: Mapping[str, Seen], columns: Mapping[str,
     return doubtful
 
 
-def _propose_input(sites: Sites, name: str, counts: Seen, is_coded: bool) -> dict[str, Any] | str:
-    is_coded = is_coded or (sites.is_category(name) and len(counts.words) <= MAX_LEVELS)
+def _propose_input(sites: Sites, name: str, counts: Seen, is_coded: bool, is_requested: bool) -> dict[str, Any] | str:
+    if sites.is_category(name) and (is_requested or len(counts.words) <= MAX_LEVELS):
+        is_coded = True
     duration = propose_duration(sites, name, counts)
     if duration is None and sites.is_sampled(name):
-        return propose_sampled_input(sites, name, counts, is_coded)
-    return duration or propose_input(name, counts, len(sites.files), is_coded=is_coded)
+        return propose_sampled_input(sites, name, counts, is_coded, is_requested)
+    return duration or propose_input(name, counts, len(sites.files), is_coded=is_coded, is_requested=is_requested)
 
 
 def _order_levels(sites: Sites, columns: Mapping[str, dict[str, Any]], target: str) -> None:

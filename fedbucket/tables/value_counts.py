@@ -3,7 +3,7 @@
 import math
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import date
 from itertools import accumulate
@@ -80,8 +80,12 @@ class Seen:
         )
 
 
-def count_values(sites: Sites, target: str, person: str | None) -> dict[str, Seen]:
-    """Return the value counts of each common column, over all files."""
+def count_values(sites: Sites, target: str, person: str | None, coded: Collection[str] = ()) -> dict[str, Seen]:
+    """Return the value counts of each common column, over all files.
+
+    Args:
+        coded: columns that may become categories with any number of levels, and so need the persons of each value.
+    """
     counts, spellings = {}, {}
     for name in sites.names:
         counts[name], spellings[name] = Seen(), sites.standardise(name, name == target)
@@ -91,7 +95,7 @@ def count_values(sites: Sites, target: str, person: str | None) -> dict[str, See
                 standard[texts[text]] += rows
             counts[name].add(standard)
     if person:
-        names = [name for name, each in counts.items() if name != person and _may_be_category(each)]
+        names = [name for name, each in counts.items() if name != person and _may_be_category(each, name in coded)]
         for place, source in enumerate(sites.sources):
             for block in read_raw(source, [person, *names]):
                 identifiers = parse_identifiers(block.columns[person])
@@ -106,7 +110,22 @@ def count_values(sites: Sites, target: str, person: str | None) -> dict[str, See
     return {name: each.as_category() if is_text[name] else each for name, each in counts.items()}
 
 
-def _may_be_category(counts: Seen) -> bool:
+def count_numbers(sites: Sites, name: str) -> list[Counter[float]]:
+    """Return for each file how many rows have each number in a column."""
+    by_file = []
+    for texts, spellings in zip(sites.values(name), sites.standardise(name, is_target=False), strict=True):
+        numbers: Counter[float] = Counter()
+        for text, rows in texts.items():
+            value = number(spellings[text])
+            if math.isfinite(value):
+                numbers[value] += rows
+        by_file.append(numbers)
+    return by_file
+
+
+def _may_be_category(counts: Seen, is_requested: bool) -> bool:
+    if is_requested and counts.common():
+        return True
     return len(counts.words) <= MAX_LEVELS or has_common_codes(counts)
 
 

@@ -80,7 +80,8 @@ def test_new_declares_each_file_and_names_clients_by_their_folders():
 )
 def test_new_flags_a_column_that_may_be_misread(column, change, advice):
     printed = cli("new", "study", "--from", write(), write("south.csv", **{column: change})).output
-    (line,) = (line for line in printed.replace("\n  ", " ").splitlines() if line.startswith("warning: "))
+    warnings = [line for line in printed.replace("\n  ", " ").splitlines() if line.startswith("warning: ")]
+    (line,) = (line for line in warnings if "cannot be extrapolated" not in line)
     assert repr(column) in line
     assert advice in line
 

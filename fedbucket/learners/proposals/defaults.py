@@ -13,6 +13,8 @@ DEADLINE = "2h"
 FEWEST_MASKED = 3  # clients: of two, each could subtract its own update from the sum
 ADDITIONS: Mapping[str, Any] = {"pairs": "auto", "site_effects": True}
 """The settings of `[table]` that only the default model reads, with their values in a new study."""
+TARGET_SETTINGS = ("link", "exposure_column", "never_negative", "solver")
+"""The settings of `[table]` that belong to a prediction of its target. No other study inherits them."""
 
 
 def choose_epsilon(model: str, source_model: str | None = None, inherited: float | None = None) -> float:

@@ -1,19 +1,28 @@
 """The request for a model that predicts one column from the others. Kinds without a request of their own share it."""
 
-from collections.abc import Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Self
 
 from fedbucket.exchange.errors import RequestError, SettingsError
+from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import Table
-from fedbucket.exchange.settings.models import MODELS, SECTIONS
+from fedbucket.exchange.settings.amounts import admits_only_positive
+from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD, NEWEST_SOLVER, SECTIONS
 from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.proposals.defaults import ADDITIONS
 from fedbucket.learners.proposals.options import FindModel, Option
+from fedbucket.learners.proposals.prediction_notices import explain_target, warn_of_inputs
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, find_column, retarget
+from fedbucket.tables.normalising import match_name
 from fedbucket.tables.proposal import Proposal, propose
 from fedbucket.tables.sites import Sites
+from fedbucket.tables.target_shapes import explain_log_link
+from fedbucket.tables.value_counts import count_numbers
+from fedbucket.wording import some
 
 DEFAULT_MODEL = "additive"
 
@@ -26,18 +35,42 @@ class PredictionRequest(ModelRequest):
         model: the value of `table.model`. None takes `DEFAULT_MODEL`, or a linear model for files that are too wide.
         pairs: whether the default model has pairwise interactions. None leaves it to the rows and the noise.
         site_effects: whether it has an effect per site. None gives it one.
+        link: "log" or "identity". None leaves it to the target's values, or to the schema.
+        exposure_column: the column to which predictions are proportional. It implies the log link.
+        inputs: the only columns to take from files; None for all suitable ones.
+        categories: inputs in files whose values are codes, even if they are digits or very many.
     """
 
     title: ClassVar[str] = "Prediction"
     options: ClassVar[Sequence[Option]] = (
         Option("--pairs/--no-pairs", "pairs", "Fit pairwise interactions  [default: with enough rows]", type=bool),
         Option("--site-effects/--no-site-effects", "site_effects", "Fit an effect per site  [default: on]", type=bool),
+        Option(
+            "--link",
+            "link",
+            "log predicts amounts and counts by factors, and identity by sums.  [default: by the target]",
+            "LINK",
+            choices=("identity", "log"),
+        ),
+        Option("--exposure", "exposure_column", "The time or size at risk, as an offset of the log link.", "COLUMN"),
+        Option("--input", "inputs", "An input. Repeatable.  [default: all columns]", "COLUMN", is_repeatable=True),
+        Option(
+            "--category",
+            "categories",
+            "An input that holds codes, even if they are digits or very many. Repeatable.",
+            "COLUMN",
+            is_repeatable=True,
+        ),
     )
     examples: ClassVar[Mapping[str, str]] = {"Predict a risk or a value": "--target readmitted"}
 
     model: str | None = None
     pairs: bool | None = field(default=None, kw_only=True)
     site_effects: bool | None = field(default=None, kw_only=True)
+    link: str | None = field(default=None, kw_only=True)
+    exposure_column: str | None = field(default=None, kw_only=True)
+    inputs: Sequence[str] | None = field(default=None, kw_only=True)
+    categories: Sequence[str] = field(default=(), kw_only=True)
 
     @classmethod
     def from_options(cls, model: str | None, values: Mapping[str, Any], find_model: FindModel) -> Self:
@@ -48,12 +81,37 @@ class PredictionRequest(ModelRequest):
         """The content of the model's own section, `[table.MODEL]`; None if it has none."""
         return {} if self.model in SECTIONS else None
 
+    @property
+    def only_inputs(self) -> Sequence[str] | None:
+        return self.inputs
+
     def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
         self._check_privacy(scope)
-        proposal = propose(sites, scope.target, self.model or DEFAULT_MODEL, scope.person, task=scope.task)
+        categories = [_find_name(sites, "categories", name) for name in self.categories]
+        requested = {*categories, *(match_name(name, sites.names) for name in self.inputs or scope.columns or ())}
+        task = scope.task
+        if task is None and (self.link or self.exposure_column):
+            task = "regression"
+
+        def propose_for(model: str | None) -> Proposal:
+            return _limit_codes(
+                propose(
+                    sites, scope.target, model, scope.person, categories, task, requested=requested, is_prediction=True
+                )
+            )
+
+        proposal = propose_for(self.model or DEFAULT_MODEL)
         if self.model is None and _is_too_wide(proposal.table):
-            proposal = propose(sites, scope.target, None, scope.person, task=scope.task)
-        return replace(proposal, table=self._complete(proposal.table.model_dump(mode="json")))
+            proposal = propose_for(None)
+        content = proposal.table.model_dump(mode="json")
+        if self.exposure_column is not None:
+            proposal = _keep_exposure(
+                proposal, content, sites, _find_name(sites, "exposure_column", self.exposure_column)
+            )
+        link_notes = [] if proposal.table.classes else self._propose_link(content, sites)
+        proposal = replace(proposal, table=self._complete(content, proposal.table, scope))
+        notices = (*explain_target(proposal, scope), *link_notes, *warn_of_inputs(proposal, sites, requested))
+        return replace(proposal, notices=notices)
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
         self._check_privacy(scope)
@@ -61,7 +119,29 @@ class PredictionRequest(ModelRequest):
         if not MODELS[model].uses_sums:
             raise RequestError("model", f"{model} needs ranges and training settings: propose it from data files")
         target = find_column(schema, "target", scope.target or schema.target)
-        return self._complete(retarget(schema, model, target, kept=set()))
+        content = retarget(schema, model, target, kept=set())
+        content["never_negative"] = schema.never_negative and target == schema.target
+        return self._complete(content, schema, scope)
+
+    @classmethod
+    def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
+        """Give a private model of three classes or more the newest solver, unless the draft names one."""
+        with suppress(LookupError, TypeError, AttributeError):  # validation will name what is malformed
+            _choose_solver(content["table"], is_private=content["privacy"]["mechanism"] != "none")
+
+    def _propose_link(self, content: dict[str, Any], sites: Sites) -> list[Notice]:
+        """Add what the values of a numeric target suggest to a table's content, and return a note on a chosen link."""
+        target = content["target"]
+        by_site = count_numbers(sites, target)
+        if min((min(values) for values in by_site if values), default=-1) < 0:
+            return []
+        content["never_negative"] = True
+        reason = explain_log_link(by_site)
+        if reason is None or self.link or self.exposure_column or content["model"] != DEFAULT_MODEL:
+            return []
+        content["link"] = "log"
+        sentence = f"{target!r} is never negative and {reason}, so effects are factors (log link)."
+        return [Notice("proposed-target", sentence, remedy="For effects that add up, pass --link identity.")]
 
     def _check_privacy(self, scope: Scope) -> None:
         if self.model is not None and self.model not in MODELS:
@@ -70,7 +150,24 @@ class PredictionRequest(ModelRequest):
             problem = f"{self.model} has no differential privacy: turn that off, or use {DEFAULT_MODEL}"
             raise RequestError("model", problem, related=["is_private"])
 
-    def _complete(self, content: dict[str, Any]) -> Table:
+    def _apply_link(self, content: dict[str, Any], schema: Table) -> None:
+        """Add the requested link and exposure to a table's content. Rows without a positive exposure are left out."""
+        if self.exposure_column is not None:
+            content["exposure_column"] = match_name(self.exposure_column, content["columns"])
+            content["link"] = "log"
+        if self.link is not None:
+            content["link"] = self.link
+        if content.get("link") == "log":
+            content["method"] = NEWEST_METHOD
+        exposure = content.get("exposure_column", "")
+        is_number = content["columns"].get(exposure, {}).get("kind") == "numeric"
+        if is_number and not admits_only_positive(schema.include.get(exposure)):
+            criterion = content.setdefault("include", {}).setdefault(exposure, {})
+            criterion.update(above=0.0, at_least=None)
+
+    def _complete(self, content: dict[str, Any], schema: Table, scope: Scope) -> Table:
+        self._apply_link(content, schema)
+        _choose_solver(content, scope.is_private)
         section = self.section
         if section is not None:
             content[content["model"]] = section
@@ -83,6 +180,45 @@ class PredictionRequest(ModelRequest):
         table = build_table(content, {name: name for name in section or ()})
         kind_named(table.model).refuse_too_wide(table)
         return table
+
+
+def _find_name(sites: Sites, field: str, name: str) -> str:
+    matched = match_name(name, sites.names)
+    if matched not in sites.names:
+        raise RequestError(field, f"expected one of the columns {some(sites.names, 10)}, got {name!r}")
+    return matched
+
+
+def _choose_solver(content: dict[str, Any], is_private: bool) -> None:
+    classes = content["columns"][content["target"]].get("levels", ())
+    if is_private and content["model"] == DEFAULT_MODEL and len(classes) > 2:
+        content.setdefault("solver", NEWEST_SOLVER)
+
+
+def _keep_exposure(proposal: Proposal, content: dict[str, Any], sites: Sites, name: str) -> Proposal:
+    """Make the exposure a number in a table's content, even if it has only one or two values."""
+    if not any(count_numbers(sites, name)):
+        raise RequestError("exposure_column", f"expected a column of numbers, got {name!r}")
+    if content["columns"].get(name, {}).get("kind") != "numeric":
+        content["columns"][name] = sites.describe_number(name)
+    content["ignore"] = [ignored for ignored in content["ignore"] if ignored != name]
+    return replace(proposal, ignored={column: why for column, why in proposal.ignored.items() if column != name})
+
+
+def _limit_codes(proposal: Proposal) -> Proposal:
+    """Return the proposal with as many of the most frequent codes as its model takes, sorted by name."""
+    if not proposal.codes or not _is_too_wide(proposal.table):
+        return proposal
+
+    def keep(count: int) -> Table:
+        columns = dict(proposal.table.columns)
+        for name, levels in proposal.codes.items():
+            columns[name] = columns[name].model_copy(update={"levels": tuple(sorted(levels[:count]))})
+        return proposal.table.model_copy(update={"columns": columns})
+
+    counts = range(max(map(len, proposal.codes.values())))
+    too_many = bisect_left(counts, True, lo=2, key=lambda count: _is_too_wide(keep(count)))
+    return replace(proposal, table=keep(too_many - 1))
 
 
 def _is_too_wide(table: Table) -> bool:

@@ -97,6 +97,11 @@ class ModelRequest:
         """Whether the request itself says which column is the outcome, so that none is guessed."""
         return False
 
+    @property
+    def only_inputs(self) -> Sequence[str] | None:
+        """The columns to which the files are narrowed before the proposal, as by `Scope.columns`; None for all."""
+        return None
+
     def check(self, scope: Scope) -> None:
         """Raise RequestError if fields contradict each other, before any data are read."""
 

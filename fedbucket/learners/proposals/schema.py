@@ -6,12 +6,12 @@ from typing import Any
 from fedbucket.exchange.errors import RequestError, SettingsError
 from fedbucket.exchange.settings import Category, Table, validate
 from fedbucket.exchange.settings.models import SECTIONS, allows_section
-from fedbucket.learners.proposals.defaults import ADDITIONS
+from fedbucket.learners.proposals.defaults import ADDITIONS, TARGET_SETTINGS
 from fedbucket.tables.levels import put_last
 from fedbucket.tables.normalising import level_key, match_name
 
 _SOURCE = "the proposed [table]"
-_SCOPE_FIELDS = ("model", "target", "person", "noun", "pairs")
+_SCOPE_FIELDS = ("model", "target", "person", "noun", "pairs", "link", "exposure_column")
 
 
 def build_table(content: Mapping[str, Any], fields: Mapping[str, str] | None = None) -> Table:
@@ -57,7 +57,12 @@ def change_model(table: Mapping[str, Any], model: str) -> dict[str, Any]:
     """Return the content of a `[table]` with another model, without the settings that only the former one takes."""
     if table.get("model") == model:
         return dict(table)
-    dropped = {"per_site", *ADDITIONS, *(name for name in SECTIONS if not allows_section(model, name))}
+    dropped = {
+        "per_site",
+        *ADDITIONS,
+        *TARGET_SETTINGS,
+        *(name for name in SECTIONS if not allows_section(model, name)),
+    }
     return {name: value for name, value in table.items() if name not in dropped} | {"model": model}
 
 
@@ -87,7 +92,8 @@ def retarget(schema: Table, model: str, target: str, kept: set[str]) -> dict[str
     if schema.model == "statistics":
         _remove_missing_levels(content["columns"])
     if target != schema.target:
-        content.pop("outcome_required", None)
+        for name in ("outcome_required", *TARGET_SETTINGS):
+            content.pop(name, None)
     return content | {
         "target": target,
         "task": "classification" if isinstance(schema.columns[target], Category) else "regression",

@@ -23,6 +23,7 @@ from fedbucket.learners.proposals.options import Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import find_column, retarget, with_event
+from fedbucket.learners.proposals.unsupported import refuse_formula
 from fedbucket.learners.regression import drafts, file_survey, site_adjustment, time_grid
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.forecast import measure_event_rate
@@ -30,6 +31,7 @@ from fedbucket.learners.regression.notes import METHOD_NAMES
 from fedbucket.learners.regression.options import OPTIONS
 from fedbucket.learners.regression.references import choose_references
 from fedbucket.learners.regression.specification import Specification, change_section, specify_table
+from fedbucket.tables.codes import find_numeric_codes
 from fedbucket.tables.column_options import split_level
 from fedbucket.tables.proposal import Proposal, propose
 from fedbucket.tables.sites import Sites
@@ -92,6 +94,8 @@ class RegressionRequest(Specification, ModelRequest):
 
     def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
         request = self._within(scope, sites.names)
+        for term in request.inputs or ():
+            refuse_formula("inputs", term, [*sites.names, *(f"log({name})" for name in sites.names)])
         return propose_regression(
             sites,
             scope.target,
@@ -338,6 +342,9 @@ def _find_agreed_grid(schema: Table, time: str) -> Sequence[float]:
 
 def _describe_codes(sites: Sites, table: Table) -> dict[str, str]:
     remarks = {}
+    for name, code in find_numeric_codes(sites, table).items():
+        option = shlex.quote(f"{name}={code}")
+        remarks[name] = f"is read as a quantity, but may hold codes: if so, pass --reference {option}"
     for name, values in file_survey.find_possible_codes(sites, table).items():
         option = shlex.quote(f"{name}={values[0]:.0f}")
         remarks[name] = f"has {len(values)} values and gets one slope: if they are codes, pass --reference {option}"

@@ -1,0 +1,57 @@
+"""What `new` tells the author of a prediction about its target and its inputs."""
+
+import shlex
+from collections.abc import Collection, Iterator
+
+from fedbucket.exchange.notices import Notice
+from fedbucket.exchange.settings import Category, Date
+from fedbucket.learners.proposals.request import Scope
+from fedbucket.tables.codes import find_numeric_codes
+from fedbucket.tables.column_kinds import MANY_CODES
+from fedbucket.tables.proposal import FEWEST_PERSONS, Proposal
+from fedbucket.tables.sites import Sites
+from fedbucket.wording import series
+
+
+def explain_target(proposal: Proposal, scope: Scope) -> Iterator[Notice]:
+    """Yield a note on each choice that the target's values have decided."""
+    target = proposal.table.target
+    classes = proposal.table.classes
+    if proposal.is_count:
+        sentence = f"{target!r} looks like a count, and is predicted as a number."
+        yield Notice("proposed-target", sentence, remedy="For classes, pass --task classification.")
+    elif scope.task is None and len(classes) > 2 and all(level.removeprefix("-").isdigit() for level in classes):
+        sentence = f"The integers in {target!r} are predicted as {len(classes)} classes."
+        yield Notice("proposed-target", sentence, remedy="For a number, pass --task regression.")
+    if proposal.has_rare_event and scope.event_level is None:
+        remedy = f"For the other, pass --target {shlex.quote(f'{target}={classes[0]}')}."
+        yield Notice("proposed-target", f"The event is {classes[1]!r}, the rarer class of {target!r}.", remedy=remedy)
+
+
+def warn_of_inputs(proposal: Proposal, sites: Sites, requested: Collection[str]) -> Iterator[Notice]:
+    """Yield the notices on codes, on dates, and on the `requested` columns that are left out."""
+    table = proposal.table
+    for name, reason in proposal.ignored.items():
+        if name in requested:
+            yield Notice("doubtful-column", f"{name!r} is left out: it {reason}.")
+        elif reason.endswith(MANY_CODES):
+            remedy = f"To use and publish its frequent ones, pass --category {shlex.quote(name)}."
+            yield Notice("unused-codes", f"{name!r} may hold codes.", remedy=remedy)
+    for name, column in table.features.items():
+        if name in proposal.codes and isinstance(column, Category):
+            yield Notice(
+                "published-levels",
+                f"{len(column.levels):,} levels of {name!r} are published to every party, outside ε.",
+                f"At least {FEWEST_PERSONS} {'persons' if table.person else 'rows'} have each. Others are pooled.",
+                "Check that none identifies a person.",
+            )
+    for name in find_numeric_codes(sites, table):
+        remedy = f"If so, pass --category {shlex.quote(name)}."
+        yield Notice("doubtful-column", f"{name!r} is read as a quantity, but may hold codes.", remedy=remedy)
+    dates = [repr(name) for name, column in table.features.items() if isinstance(column, Date)]
+    if dates:
+        yield Notice(
+            "doubtful-column",
+            f"A calendar date cannot be extrapolated: later values of {series(dates)} count as the last known date.",
+            remedy="To predict future rows, use an age, a duration or the month instead.",
+        )

@@ -1,0 +1,32 @@
+"""Errors for formulas, splines and weights, which other libraries take. Each names the nearest option."""
+
+import re
+from collections.abc import Collection
+
+from fedbucket.exchange.errors import RequestError
+from fedbucket.tables.normalising import match_name
+
+NO_FORMULA = (
+    "formulas are not supported: name the outcome with --target and the columns with --input. "
+    "With --model glm, --interaction adds a product and --reference makes a category"
+)
+NO_SPLINES = (
+    "splines and polynomials are not supported as terms: --model additive fits a smooth curve to every number, "
+    "and --model glm takes log(COLUMN) in --input"
+)
+NO_WEIGHTS = (
+    "row weights are not supported: for a time or size at risk use --exposure, "
+    "and for several rows of one person use --person"
+)
+_SPLINE = re.compile(r"\b(s|bs|ns|cr|cc|te|rcs|p?splines?|poly)\(|(\^|\*\*) ?\d")
+_FORMULA = re.compile(r"[~+*]|\b(C|I|factor)\(")
+
+
+def refuse_formula(field: str, text: str, names: Collection[str]) -> None:
+    """Raise RequestError for `field` if a text is none of the columns, and is written as a formula or a spline."""
+    if match_name(text, names) in names:
+        return
+    if _SPLINE.search(text) and "~" not in text:
+        raise RequestError(field, f"{text!r} is no column, and {NO_SPLINES}")
+    if _FORMULA.search(text):
+        raise RequestError(field, f"{text!r} is no column, and {NO_FORMULA}")
