@@ -2,8 +2,9 @@
 
 import math
 import re
+import shlex
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from difflib import get_close_matches
 from functools import cache
 from numbers import Integral, Real
@@ -17,13 +18,29 @@ from fedbucket.exchange.settings.models import MODELS
 from fedbucket.learners.kinds import list_request_classes, request_named
 from fedbucket.learners.proposals.options import Option
 from fedbucket.learners.proposals.request import ModelRequest
+from fedbucket.learners.proposals.unsupported import NO_FORMULA, NO_SPLINES, NO_WEIGHTS
+from fedbucket.models.table_model import reword_commands
 from fedbucket.runs.lookup import find_fitted_model
 from fedbucket.runs.run import Run
 
 _OWN_FLAGS = {f"--{name}": f"{name}=" for name in ("model", "target", "person", "include", "noun", "epsilon", "sites")}
 _OWN_FLAGS |= {"--no-privacy": "privacy=False", "--site-column": "site=", "--label": "labels=", "--unit": "units="}
-_OWN_FLAGS |= {"--no-secure-aggregation": "secure_aggregation=False"}
+_OWN_FLAGS |= {"--no-secure-aggregation": "secure_aggregation=False", "--task": "task="}
+_UNSUPPORTED = {"formula": NO_FORMULA, "weight": NO_WEIGHTS, "spline": NO_SPLINES, "knots": NO_SPLINES}
+_FLAG_WITH_VALUE = re.compile(
+    r"--(task|link|model) (classification|regression|identity|log|additive|glm)\b"
+    r"|(?<=pass )--(category|target) ('.*'|\S+)(?=\.$)"
+)
 _OWN_FIELDS = {"is_private": "privacy", "columns": "inputs", "only_counts": "model", "masked": "secure_aggregation"}
+_REMEDIES = {
+    "Use more rounds": 'Use more rounds, as in study.run(changes={"rounds": 30})',
+    "Raise `rounds`": 'Use more rounds, as in study.run(changes={"rounds": 50})',
+    "table.site_effects = true": "site_effects=True",
+    "move it to `ignore`": "leave it out of inputs=",
+    "move columns to `ignore`": "name fewer inputs=",
+    'make it a kind = "category"': 'convert it with astype("category")',
+    "Give each number a `range`": 'Set ranges, as in study.run(changes={"table.columns.NAME.range": [0, 100]})',
+}
 _TYPES: Mapping[type, tuple[Any, str]] = {
     bool: (bool | np.bool_, "True or False"),
     int: (Integral, "an integer"),
@@ -35,7 +52,12 @@ _TYPES: Mapping[type, tuple[Any, str]] = {
 def list_options(request_class: type[ModelRequest]) -> dict[str, Option]:
     """Return a kind's options by the names of their arguments: `--main-input` is main_input, and `--input` inputs."""
     options = request_class.options or [option for option in request_class.study_options if not option.selects]
-    return {option.name[2:].replace("-", "_") + "s" * option.is_repeatable: option for option in options}
+    return {_name_argument(option): option for option in options}
+
+
+def _name_argument(option: Option) -> str:
+    name = option.name.removeprefix("--").replace("-", "_")
+    return re.sub("y$", "ie", name) + "s" if option.is_repeatable else name
 
 
 def choose_request_class(model: str | None, given: Mapping[str, Any]) -> type[ModelRequest]:
@@ -107,7 +129,15 @@ def _check_bounds(name: str, option: Option, value: float) -> None:
             raise RequestError(name, f"expected a number {condition}, got {value}")
 
 
+def refuse_unsupported(function: str, name: str) -> None:
+    """Raise TypeError with the nearest option, if an argument's name asks for a formula, weights or a spline."""
+    for word, problem in _UNSUPPORTED.items():
+        if word in name:
+            raise TypeError(f"{function}() has no argument {name!r}, because {reword_flags(problem)}")
+
+
 def _refuse_foreign(name: str) -> None:
+    refuse_unsupported("new", name)
     models = [repr(model) for model in MODELS if name in list_options(request_named(model))]
     if models:
         raise RequestError(name, f"applies only with model={' or '.join(models)}")
@@ -127,8 +157,19 @@ def _map_flags() -> dict[str, str]:
     return usages
 
 
+def _write_argument(match: re.Match[str]) -> str:
+    flag, value = filter(None, match.groups())
+    with suppress(ValueError):  # not quoted for a shell
+        (value,) = shlex.split(value)
+    return f"categories={[value]!r}" if flag == "category" else f"{flag}={value!r}"
+
+
 def reword_flags(text: str) -> str:
     """Return a message with the arguments of `fedbucket.new` instead of the flags of `fedbucket new`."""
+    text = _FLAG_WITH_VALUE.sub(_write_argument, reword_commands(text))
+    for remedy, in_python in _REMEDIES.items():
+        if in_python not in text:
+            text = text.replace(remedy, in_python)
     text = re.sub(r"`fedbucket new (--[^`]+)`", r"\1", text).replace("`fedbucket new`", "fedbucket.new")
     return re.sub(r"(?<![\w'-])--[a-z][a-z-]*", lambda flag: _map_flags().get(flag[0], flag[0]), text)
 

@@ -43,6 +43,8 @@ class ModelOptions(TypedDict, total=False):
     ridge: float
     site_effects: bool
     pairs: bool
+    link: Literal["identity", "log"]
+    categories: Sequence[str]
     steps: int
     robust: bool
     event_rate: float
@@ -87,7 +89,7 @@ def new(
         model: "additive" (the default) or "trees" to predict, "glm" for coefficients, "statistics" for a baseline
             table, or "counts". `time` and `event` ask for a survival analysis, and `validate` for a validation.
         task: whether a prediction's target holds classes or numbers, where its values would suggest the other.
-        inputs: the columns to use; all suitable ones by default.
+        inputs: the columns to use; all suitable ones by default. A named column keeps all its frequent codes.
         person: the column that identifies a person; detected by default, and "" for none.
         include: inclusion criteria, such as "age >= 18".
         epsilon, privacy: ε for one row or person at δ = 1e-5, or `privacy=False` for exact results.

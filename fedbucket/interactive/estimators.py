@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
 from typing import Any, Literal, Self
 
 import numpy as np
@@ -9,14 +10,17 @@ import pandas as pd
 import pyarrow as pa
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
+from sklearn.metrics import accuracy_score, r2_score
 from sklearn.utils import assert_all_finite, check_array, check_consistent_length, column_or_1d
 from sklearn.utils.multiclass import check_classification_targets
 from sklearn.utils.validation import check_is_fitted, validate_data
 
 from fedbucket.exchange.errors import SettingsError, TaskError, UnusableInput
 from fedbucket.exchange.notices import Notice
+from fedbucket.interactive.arguments import refuse_unsupported, reword_flags
 from fedbucket.interactive.creation import new
 from fedbucket.interactive.study import warn_caller, warn_of
+from fedbucket.learners.kinds import request_named
 from fedbucket.models.frames import frame_blocks
 from fedbucket.models.input_check import InputCheck
 from fedbucket.models.table_model import TableModel, list_site_warnings
@@ -24,6 +28,7 @@ from fedbucket.runs.result import Result, remove_exact_figures
 from fedbucket.tables.normalising import level_key
 from fedbucket.wording import count, make_id, some
 
+_PASSING_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
 _OWN_ARGUMENTS = {"epsilon", "privacy", "model", "task", "target", "site", "sites"}
 
 
@@ -32,6 +37,9 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
 
     result_: Result | None
     __metadata_request__fit = {"sites": True, "persons": True}  # noqa: RUF012 - scikit-learn's form of a default
+
+    __metadata_request__score = {"sites": True}  # noqa: RUF012
+    __metadata_request__predict = {"sites": True}  # noqa: RUF012
 
     def __init__(
         self,
@@ -63,6 +71,45 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             state["result_"] = remove_exact_figures(state["result_"], self.model_.results.keys())
         return state
 
+    @property
+    def feature_importances_(self) -> NDArray[np.float64]:
+        """Each column's share of the importances of an additive model or of trees; 0 for one that is left out."""
+        check_is_fitted(self)
+        importances = self.model_.importances
+        names = self._list_input_names() if hasattr(self, "n_features_in_") else self.model_.table.inputs
+        values = np.array([importances.get(name.strip(), 0.0) for name in names])
+        return np.asarray(values / (values.sum() or 1.0), np.float64)
+
+    def personalize(self, X: Any, y: Any, site: Any = None, persons: Any = None) -> Self:
+        """Return a copy that is adapted to one site's rows, as by `TableModel.personalize`. It is not private.
+
+        Example:
+            model.personalize(X[at_lyon], y[at_lyon], site="Lyon").predict(new_rows)
+        """
+        check_is_fitted(self)
+        table = self.model_.table
+        frame = self._read_inputs(X, reset=False)
+        check_consistent_length(frame, y, persons)
+        frame[table.target] = self._encode_target(_check_target(y))
+        person = None
+        if persons is not None and table.person is not None:
+            frame[table.person] = np.asarray(persons)
+        elif persons is not None:
+            person = _add_column(frame, "person", persons)
+        elif table.person is not None and table.person not in frame:
+            raise UnusableInput("persons: expected each row's person, as in fit")
+        client = None if site is None else self._find_client(str(site))
+        personalized = copy(self)
+        try:
+            personalized.model_ = self.model_.personalize(frame, client, person=person)
+        except TaskError as error:
+            raise UnusableInput(str(error)) from error
+        personalized.result_ = None  # it describes the private model
+        return personalized
+
+    def _encode_target(self, y: NDArray[Any]) -> NDArray[Any]:
+        return y.astype(np.float64)
+
     def _fit(self, X: Any, y: Any, sites: Any, persons: Any, task: Literal["classification", "regression"]) -> None:
         if (sites is None) == (self.n_sites is None):
             raise UnusableInput("expected either fit(X, y, sites=…) with each row's site, or n_sites for random sites")
@@ -71,6 +118,9 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         inputs, arguments = list(frame.columns), dict(self.options or {})
         for name in sorted(arguments.keys() & _OWN_ARGUMENTS):
             raise UnusableInput(f"options: leave out {name!r}, which the estimator and fit have their own way to set")
+        is_prediction = request_named(self.model) is request_named(None)
+        if is_prediction and "inputs" not in arguments:
+            arguments["inputs"] = [name for name in inputs if not _names_site(frame[name], sites)] or None
         for role, values in {"target": y, "site": sites, "person": persons}.items():
             if values is not None:
                 arguments[role] = _add_column(frame, role, values)
@@ -84,7 +134,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             problem = str(error).replace("bounds=", 'options={"bounds": (low, high)}')
             raise UnusableInput(f"{problem} (X has n_samples={len(frame)}, n_features={len(inputs)})") from error
         unused = {name: reason for name, reason in study.unused.items() if name in inputs}
-        warn_of(Notice("doubtful-column", f"{name!r} is left out: it {reason}.") for name, reason in unused.items())
+        notices = [Notice("doubtful-column", f"{name!r} is left out: it {reason}.") for name, reason in unused.items()]
+        warn_of(notice for notice in notices if notice not in study.notices)
 
     def _read_inputs(self, X: Any, reset: bool) -> pd.DataFrame:
         """Return a new frame whose columns have the names that the model knows."""
@@ -94,11 +145,14 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             frame = pa.table(X).to_pandas()
         else:
             frame = pd.DataFrame(check_array(X, dtype=None, ensure_all_finite="allow-nan")).infer_objects()
-        if not reset and self.result_ is None:  # a wrapped model finds its columns by name
+        if not reset and not hasattr(self, "n_features_in_"):  # a wrapped model finds its columns by name
             return frame
         validate_data(self, frame, reset=reset, skip_check_array=True)
-        numbered = [f"x{place}" for place in range(frame.shape[1])]
-        return frame.set_axis(getattr(self, "feature_names_in_", numbered), axis="columns")
+        return frame.set_axis(self._list_input_names(), axis="columns")
+
+    def _list_input_names(self) -> list[str]:
+        numbered = [f"x{place}" for place in range(self.n_features_in_)]
+        return list(getattr(self, "feature_names_in_", numbered))
 
     def _compute_outputs(self, X: Any, sites: Any) -> NDArray[np.float64]:
         """Return the probabilities of the model's classes, or its values as one column."""
@@ -113,7 +167,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         is_drowned = any(notice.code == "excess-noise" for notice in notices)  # then so are its ranges
         if not self.allow_out_of_range and not is_drowned:
             check.refuse_mismatch("X", "set_params(allow_out_of_range=True)")
-        notes = check.list_notes() + (list_site_warnings(self.model_, "sites=") if sites is None else [])
+        notes = check.list_notes() + (list_site_warnings(self.model_, _PASSING_SITES) if sites is None else [])
         if notes:
             warn_caller(UserWarning("\n".join(notes)))
         return outputs
@@ -127,24 +181,32 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         if given.ndim and given.size != rows:
             raise UnusableInput(f"sites: expected one name, or one for each of {count(rows, 'row')}, got {given.size}")
         names, unknown = np.broadcast_to(given.ravel(), rows), []
-        ids = {level_key(name): client for name, client in self.sites_.items()}
         for name in np.unique(names).tolist():
-            key = level_key(name)
-            spellings = (each for each in (name, make_id(name), make_id(key)) if each in self.model_.sites)
-            client = ids.get(key) or next(spellings, name)
+            client = self._find_client(name)
             if self.model_.sites and client not in self.model_.sites:
                 unknown.append(repr(name))
-            yield self.model_.at_site(client), names == name
+            model = self.model_.at_site(client)
+            if not model.sites:  # a personalised model warns of any other site
+                warn_of(notice for notice in model.notices if notice.code == "mean-intercept")
+            yield model, names == name
         if unknown:
             sentence = f"The model has no effect for the site {some(unknown, 10)}, and predicts for the average one."
             warn_of([Notice("mean-intercept", sentence, remedy="Check the spelling, or validate it there first.")])
+
+    def _find_client(self, site: str) -> str:
+        """Return a site's id in the model, or else its name."""
+        key = level_key(site)
+        ids: dict[str, str] = {level_key(name): client for name, client in self.sites_.items()}
+        spellings = (each for each in (site, make_id(site), make_id(key)) if each in self.model_.sites)
+        return ids.get(key) or next(spellings, site)
 
     @classmethod
     def _wrap(cls, model: TableModel) -> Self:
         model.require_fitted("the model")
         estimator = cls()
         estimator.model_, estimator.result_, estimator.sites_ = model, None, {}
-        warn_of(notice for notice in model.notices if notice.code != "mean-intercept")  # predictions say that
+        notices = [notice for notice in model.notices if notice.code != "mean-intercept"]  # predictions say that
+        warn_of(notice.reworded(reword_flags) for notice in notices)
         return estimator
 
 
@@ -168,8 +230,11 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         FederatedClassifier(epsilon=4).fit(X, y, sites=frame.hospital).predict_proba(X)
     """
 
-    def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None) -> Self:
+    __metadata_request__predict_proba = {"sites": True}  # noqa: RUF012
+
+    def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None, **unsupported: Any) -> Self:
         """Run the study. `sites` and `persons` name those of each row; ε then protects a person."""
+        _refuse_arguments(unsupported)
         y = _check_target(y)
         check_classification_targets(y)
         classes, codes = np.unique(y, return_inverse=True)
@@ -193,6 +258,18 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         assert_all_finite(probabilities, input_name="probabilities")
         labels: NDArray[Any] = self.classes_[probabilities.argmax(axis=1)]
         return labels
+
+    def score(self, X: Any, y: Any, sample_weight: Any = None, sites: Any = None) -> float:
+        """Return the accuracy: at each row's site or, without `sites`, at the average one."""
+        return float(accuracy_score(y, self.predict(X, sites), sample_weight=sample_weight))
+
+    def _encode_target(self, y: NDArray[Any]) -> NDArray[Any]:
+        unknown = set(y.tolist()) - set(self.classes_.tolist())
+        if unknown:
+            raise UnusableInput(f"y: expected the classes {self.classes_.tolist()}, got {unknown.pop()!r}")
+        levels = np.full(len(self.classes_), None)  # a class that the study left out is missing
+        levels[self._class_places] = self.model_.classes
+        return np.asarray(levels[np.searchsorted(self.classes_, y)])
 
     @classmethod
     def from_model(cls, model: TableModel, classes: Sequence[Any] | None = None) -> Self:
@@ -227,8 +304,9 @@ class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[m
         FederatedRegressor(epsilon=4).fit(X, y, sites=frame.hospital).predict(X)
     """
 
-    def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None) -> Self:
+    def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None, **unsupported: Any) -> Self:
         """Run the study. `sites` and `persons` name those of each row; ε then protects a person."""
+        _refuse_arguments(unsupported)
         self._fit(X, _check_target(y).astype(np.float64), sites, persons, "regression")
         return self
 
@@ -236,12 +314,34 @@ class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[m
         """Return each row's value: at its site or, without `sites`, at the average one."""
         return self._compute_outputs(X, sites)[:, 0]
 
+    def score(self, X: Any, y: Any, sample_weight: Any = None, sites: Any = None) -> float:
+        """Return r²: at each row's site or, without `sites`, at the average one."""
+        return float(r2_score(y, self.predict(X, sites), sample_weight=sample_weight))
+
     @classmethod
     def from_model(cls, model: TableModel) -> Self:
         """Return a fitted estimator for the model of a real study, for scorers and `permutation_importance`."""
         if model.classes:
             raise UnusableInput("model: it has classes: use FederatedClassifier.from_model")
         return cls._wrap(model)
+
+
+def _refuse_arguments(arguments: Mapping[str, Any]) -> None:
+    for name in arguments:
+        try:
+            refuse_unsupported("fit", name)
+        except TypeError as error:
+            problem = str(error).replace("exposure=", 'options={"exposure": COLUMN}').replace("person=", "persons=")
+            raise TypeError(problem) from None
+        raise TypeError(f"fit() got an unexpected keyword argument {name!r}")
+
+
+def _names_site(column: pd.Series, sites: Any) -> bool:
+    """Return whether a column has one value at each site, and another at each."""
+    if sites is None:
+        return False
+    pairs = pd.DataFrame({"value": column, "site": np.ravel(sites)}).astype(str).drop_duplicates()
+    return bool(pairs["value"].is_unique and pairs["site"].is_unique)
 
 
 def _check_target(y: Any) -> NDArray[Any]:

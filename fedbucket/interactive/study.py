@@ -27,6 +27,7 @@ from fedbucket.runs.folder import read_folder
 from fedbucket.runs.run import Run, require_learning
 
 _SILENT_SECONDS = 3  # a shorter run shows no progress
+_DECLARATION = re.compile(r"declare (a `factor`|`levels`|`missing[^`]*`) in \[file\.[^\]]*\]( of the client of \S+)?")
 _LIBRARIES = ("fedbucket", "sklearn", "joblib")
 
 
@@ -81,6 +82,7 @@ class Study:
             return notice
         if notice.code == "no-usable-rows":
             return replace(notice, remedy="Check the inclusion criteria, and its missing values.")
+        notice = notice.reworded(lambda text: _DECLARATION.sub("recode the column in the data frame", text))
         file_name = re.compile(rf"(?<![\w'-])({'|'.join(map(re.escape, files))})\b")
         return notice.reworded(lambda text: file_name.sub(lambda found: Path(found[0]).stem, text))
 

@@ -1,0 +1,155 @@
+"""What `new` proposes for amounts, counts, events, codes and dates."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedbucket
+from fedbucket.exchange.errors import RequestError
+from fedbucket.learners.additive import defaults
+from fedbucket.learners.proposals.prediction import PredictionRequest
+from fedbucket.learners.proposals.request import Scope
+from fedbucket.learners.statistics.proposal import StatisticsRequest
+
+pytestmark = pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
+RANDOM = np.random.default_rng(0)
+COSTS = RANDOM.lognormal(3, 1, 600)
+HEIGHTS = RANDOM.normal(170, 10, 600)
+CODES = [f"{letter}{number}.{number % 3}" for letter in "EIJKN" for number in range(10, 60)]
+
+
+def propose(y, columns=None, **options):
+    """Return the table and the text of the notices."""
+    places = np.arange(len(y))
+    frame = pd.DataFrame({"site": np.where(places % 2, "a", "b"), "age": places % 61 + 20, "y": y, **(columns or {})})
+    study = fedbucket.new(frame, site="site", **{"target": "y"} | options)
+    return study.settings.table, "\n".join(notice.line for notice in study.notices)
+
+
+@pytest.mark.parametrize(
+    ("y", "options", "link", "never_negative"),
+    [
+        (COSTS, {}, "log", True),
+        (HEIGHTS * np.tile([1, 4], 300), {}, "log", True),
+        (HEIGHTS, {}, "identity", True),
+        (COSTS - 5, {}, "identity", False),
+        (COSTS - 5, {"link": "log"}, "log", False),
+        (COSTS, {"link": "identity"}, "identity", True),
+        (COSTS, {"model": "trees", "privacy": False}, "identity", True),
+        (COSTS, {"model": "glm", "privacy": False}, "identity", False),
+    ],
+)
+def test_the_link_follows_the_target(y, options, link, never_negative):
+    table, _ = propose(y, **options)
+    assert (table.link, table.never_negative) == (link, never_negative)
+
+
+def test_only_a_prediction_of_the_same_target_inherits_the_link():
+    table, _ = propose(COSTS, {"height": HEIGHTS})
+    assert PredictionRequest().propose_from_schema(table, Scope()).has_log_link
+    other = PredictionRequest().propose_from_schema(table, Scope("height"))
+    assert (other.link, other.never_negative) == ("identity", False)
+    assert StatisticsRequest().propose_from_schema(table, Scope()).link == "identity"
+
+
+def test_an_exposure_stays_a_number_and_must_be_positive():
+    table, notices = propose(COSTS, {"years": np.repeat([0, 2], [30, 570])}, exposure="YEARS")
+    assert table.exposure_column == "years"
+    assert table.include["years"].above == 0
+    assert "leaves out 30\xa0rows" in notices
+
+
+@pytest.mark.parametrize(
+    ("frequencies", "first", "task"),
+    [
+        ([400, 120, 40, 9, 2, 0, 1], 0, "regression"),
+        ([80, 160, 160, 110, 50, 20, 8], 0, "regression"),
+        ([550, 45, 5], 0, "regression"),
+        ([60] * 10, 0, "classification"),
+        ([200, 160, 120, 80, 60], 0, "classification"),
+        ([400, 120, 40, 20], 1, "classification"),
+    ],
+)
+def test_only_a_count_with_a_tail_is_a_number(frequencies, first, task):
+    table, notices = propose(np.repeat(first + np.arange(len(frequencies)), frequencies))
+    assert table.task == task
+    assert "pass task=" in notices
+
+
+def test_classes_on_request_warn_of_the_rows_that_are_left_out():
+    table, notices = propose(np.repeat(range(5), [400, 120, 40, 9, 2]), task="classification")
+    assert table.solver == 2
+    assert "warning: The study leaves out eleven\xa0rows" in notices
+
+
+@pytest.mark.parametrize(
+    ("y", "options", "event"),
+    [
+        (["bad"] * 100 + ["good"] * 500, {}, "bad"),
+        (["bad"] * 250 + ["good"] * 350, {}, "good"),
+        (["no"] * 100 + ["yes"] * 500, {}, "yes"),
+        (pd.Categorical(["bad"] * 100 + ["good"] * 500, ordered=True), {}, "good"),
+        (["bad"] * 100 + ["good"] * 500, {"target": "y=good"}, "good"),
+        (["bad"] * 100 + ["good"] * 500, {"model": "glm"}, "good"),
+    ],
+)
+def test_a_rare_class_of_an_unknown_pair_is_the_event(y, options, event):
+    table, notices = propose(y, **options)
+    assert table.positive_class == event
+    assert ("target='y=good'" in notices) == (event == "bad")
+
+
+def test_many_codes_are_used_only_on_request():
+    codes = np.repeat(CODES, [19] * 10 + [20] * 240)
+    y = np.arange(len(codes)) % 3 == 0
+    table, notices = propose(y, {"diagnosis": codes})
+    assert "diagnosis" in table.ignore
+    assert "categories=['diagnosis']" in notices
+    table, notices = propose(y, {"diagnosis": codes}, inputs=["diagnosis"])
+    assert table.columns["diagnosis"].levels == tuple(CODES[10:])
+    assert "warning: 240 levels of 'diagnosis' are published" in notices
+
+
+def test_the_most_frequent_codes_fill_the_limit_in_the_order_of_their_names(monkeypatch):
+    monkeypatch.setattr(defaults, "MAX_FEATURES", 124)
+    codes = pd.Categorical(np.repeat(CODES, [20] * 130 + [21] * 60 + [22] * 60), CODES[::-1], ordered=True)
+    table, _ = propose(np.arange(len(codes)) % 3 == 0, {"diagnosis": codes}, categories=["diagnosis"])
+    assert table.columns["diagnosis"].levels == tuple(CODES[130:])
+
+
+def test_a_requested_code_of_one_person_is_not_published():
+    columns = {"diagnosis": np.repeat(CODES, 20), "patient": np.arange(5000) // 20}
+    table, notices = propose(np.arange(5000) % 3 == 0, columns, inputs=["age", "diagnosis"], person="patient")
+    assert "diagnosis" not in table.columns
+    assert "warning: 'diagnosis' is left out" in notices
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy"), [({}, "categories=['area']"), ({"model": "glm", "privacy": False}, "references=")]
+)
+def test_codes_of_digits_get_a_warning_and_measurements_none(options, remedy):
+    areas = np.tile(np.random.default_rng(0).integers(10_000, 99_999, 20), 30)
+    columns = {"area": areas, "zip": np.arange(600) % 40 + 1000, "height": HEIGHTS.round()}
+    _, notices = propose(COSTS, columns, **options)
+    assert [name for name in columns if f"{name!r} is read as a quantity" in notices] == ["area", "zip"]
+    assert remedy in notices
+    assert len(propose(COSTS, columns, categories=["area"])[0].columns["area"].levels) == 20
+
+
+def test_a_date_as_an_input_gets_a_warning():
+    assert "cannot be extrapolated" in propose(HEIGHTS, {"admitted": pd.date_range("2021-01-01", periods=600)})[1]
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "nearest"),
+    [
+        ({"formula": "y ~ age"}, TypeError, "inputs="),
+        ({"target": "y ~ age"}, RequestError, "inputs="),
+        ({"weights": "age"}, TypeError, "exposure="),
+        ({"inputs": ["bs(age, df=4)"]}, RequestError, "model='additive'"),
+        ({"inputs": ["ns(age, 3)"], "model": "glm"}, RequestError, "model='additive'"),
+    ],
+)
+def test_an_unsupported_request_names_the_nearest_option(options, error, nearest):
+    with pytest.raises(error, match=nearest):
+        propose(HEIGHTS, **options)
