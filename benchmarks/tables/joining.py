@@ -4,27 +4,28 @@ A folder holds one `site-NAME.csv` per client and a `test.csv`, with the target 
 is scored on that. Without folders, the tables that scikit-learn ships are used. Figures are means over sites and runs.
 
 The federated models have the settings of `fedbucket new --from`. Their rounds run in memory, with Gaussian noise of the
-size that the parent would see. The peers and the saved stack train on all rows, and the others on four fifths.
+size that the parent would see. They train on four fifths of the rows. The rivals (`benchmarks.tables.rival`) and the
+personalised model, which is the one that `client personalize` saves, train on all rows.
 """
 
-import json
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import click
 import numpy as np
-from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
+from sklearn.metrics import d2_tweedie_score
 
 from benchmarks.printing import publish
 from benchmarks.tables.quality import write_shipped_tables
+from benchmarks.tables.rival import predict_rival
 from fedbucket.client.holdout_key import public_holdout_key
-from fedbucket.exchange.settings import Category, FederationSettings, Table, read_federation, validate
+from fedbucket.exchange.settings import FederationSettings, Table, read_federation
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.personalization import personalize_additive
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.stacking.own_models import fit_own_models
-from fedbucket.learners.sums.learner import Total
+from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.plans import learner_of
 from fedbucket.scaffold.trial import federation_from
 from fedbucket.tables.columns import Columns, Split, join_columns, read_split
@@ -33,6 +34,12 @@ from fedbucket.tables.encoding import Floats
 
 def simulate(settings: FederationSettings, splits: dict[str, Split], seed: int) -> list[AdditiveModel]:
     """Return the study's model for each site."""
+    model = AdditiveModel.from_state(learner_of(settings).study.table, run_rounds(settings, splits, seed))
+    return [model.at_site(site) for site in splits]
+
+
+def run_rounds(settings: FederationSettings, splits: dict[str, Split], seed: int) -> State:
+    """Return the tensors of the study's final model."""
     learner, generator = learner_of(settings), np.random.default_rng(seed)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
@@ -41,15 +48,12 @@ def simulate(settings: FederationSettings, splits: dict[str, Split], seed: int) 
         for site, split in splits.items():
             values += learner.for_site(site).row_sum(round_, state, split)
         state = learner.advance(round_, state, Total(values, noise_sd))
-    return [AdditiveModel.from_state(learner.study.table, state).at_site(site) for site in splits]
+    return state
 
 
-def keep_only_curves(settings: FederationSettings) -> FederationSettings:
-    """Return the settings without interactions, site effects and secure aggregation."""
-    content = json.loads(settings.to_bytes())
-    content["table"] |= {"pairs": False, "site_effects": False}
-    content |= {"secure_aggregation": None, "client": [entry | {"key": None} for entry in content["client"]]}
-    return validate(FederationSettings, content, settings.name)
+def explain_deviance(outputs: Floats, amounts: Floats) -> float:
+    """Return the explained share of Tweedie's deviance (power 1.5), with predictions of at least 1 % of the mean."""
+    return float(d2_tweedie_score(amounts, np.maximum(outputs[:, 0], 0.01 * amounts.mean()), power=1.5))
 
 
 def read_sites(folder: Path, epsilon: float) -> tuple[FederationSettings, dict[str, Split], list[Columns]]:
@@ -70,50 +74,30 @@ def compare(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
     """Return what each model reaches on the sites' test rows."""
     settings, splits, tests = read_sites(folder, epsilon)
     table, sites = learner_of(settings).study.table, [join_columns(list(split)) for split in splits.values()]
-    own = [fit_own_models(table, split.training, np.arange(len(split.training))) for split in splits.values()]
-    final = [fit_own_models(table, rows, np.arange(len(rows)), is_final=True) for rows in sites]
-    models: dict[str, list[list[Any]]] = {
-        "better_local": [[each.better for each in own]],
-        "curves_only": [simulate(keep_only_curves(settings), splits, seed) for seed in range(repeats)],
-        "federated": [simulate(settings, splits, seed) for seed in range(repeats)],
-    }
-    for name, local in (("personalized", own), ("saved", final)):
-        models[name] = [[stack for _, stack in map(personalize_additive, run, local)] for run in models["federated"]]
+    own = [fit_own_models(table, rows, np.arange(len(rows)), is_final=True) for rows in sites]
+    models: dict[str, list[list[Any]]] = {"federated": [simulate(settings, splits, seed) for seed in range(repeats)]}
+    models["personalized"] = [[stack for _, stack in map(personalize_additive, models["federated"][0], own)]]
     outputs = {
         name: [[model.outputs(test.values) for model, test in zip(run, tests, strict=True)] for run in runs]
         for name, runs in models.items()
     }
-    outputs["local_boosting"] = [[_boost(table, [site], [test])[0] for site, test in zip(sites, tests, strict=True)]]
-    outputs["pooled_boosting"] = [_boost(table, sites, tests)]
+    outputs["alone"] = [[predict_rival(table, [site], [test])[0] for site, test in zip(sites, tests, strict=True)]]
+    outputs["pooled"] = [predict_rival(table, sites, tests)]
     figures = {name: _summarize(table, runs, tests) for name, runs in outputs.items()}
     return {"rows": sum(map(len, sites)), "sites": len(sites), "rounds": settings.total_rounds, **figures}
-
-
-def _boost(table: Table, sites: list[Columns], tests: list[Columns]) -> list[Floats]:
-    """Return the outputs for each site's test rows of scikit-learn's default boosting, with the site as an input."""
-
-    def encode(rows: Columns, site: int) -> Floats:
-        return np.column_stack([*(rows.values[name] for name in table.features), np.full(len(rows), site)])
-
-    is_category = [*(isinstance(column, Category) for column in table.features.values()), True]
-    inputs = np.vstack([encode(rows, site) for site, rows in enumerate(sites)])
-    boosting = HistGradientBoostingClassifier if table.classes else HistGradientBoostingRegressor
-    model = boosting(categorical_features=is_category, random_state=0)
-    model.fit(inputs, join_columns(sites).values[table.target])
-    tested = [encode(rows, site) for site, rows in enumerate(tests)]
-    if not table.classes:
-        return [model.predict(rows)[:, None] for rows in tested]
-    known = np.eye(len(table.classes))[model.classes_]  # a site may lack a class
-    return [model.predict_proba(rows)[:, : len(known)] @ known for rows in tested]
 
 
 def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> dict[str, Any]:
     """Return the mean quality and loss, and by site the quality and the predicted over the observed mean."""
     quality, loss = ("auc", "log_loss") if table.classes else ("r2", "mae")
+    if table.has_log_link:
+        quality = "explained_deviance"
     figures = np.empty((len(runs), len(tests), 3))
     for run, site in np.ndindex(len(runs), len(tests)):
         outputs, targets = runs[run][site], tests[site].values[table.target]
         metrics, observed = measure(outputs, targets), targets == len(table.classes) - 1 if table.classes else targets
+        if table.has_log_link:
+            metrics[quality] = explain_deviance(outputs, targets)
         figures[run, site] = metrics[quality], metrics[loss], outputs[:, -1].mean() / observed.mean()
     qualities, losses, ratios = figures.mean(axis=0).T
     return {

@@ -1,0 +1,91 @@
+"""Do private predictions of amounts add up? `python -m benchmarks.tables.amounts FOLDER… --json OUT`.
+
+The folders are those of `benchmarks.tables.public_tables`. Each run holds out another fifth of the rows. Coverage is
+how often the released interval contains the uncapped ratio of predicted to observed on all of the sites' rows.
+"""
+
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+import numpy as np
+
+from benchmarks.printing import publish
+from benchmarks.tables.joining import explain_deviance, read_sites, run_rounds
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
+from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.evaluation.total_sums import RATIO
+from fedbucket.learners.sums.plans import learner_of
+from fedbucket.tables.columns import Columns, Split, join_columns
+from fedbucket.tables.holdout import HELD_OUT
+
+_FAR_OFF = (0.8, 1.25)  # predicted over observed
+
+
+class Measured(NamedTuple):
+    """One run. `interval` is None if it was withheld, and `is_warned` counts only warnings that `predict` repeats."""
+
+    ratio: float
+    deviance: float
+    interval: tuple[float, float] | None
+    is_warned: bool
+
+
+def measure_run(settings: FederationSettings, sites: dict[str, Columns], tests: list[Columns], seed: int) -> Measured:
+    """Run one study with simulated noise."""
+    table = learner_of(settings).study.table
+    generator = np.random.default_rng([seed, 1])
+    splits = {}
+    for site, rows in sites.items():
+        is_held_out = generator.integers(HELD_OUT, size=len(rows)) == 0
+        splits[site] = Split(rows.take(~is_held_out), rows.take(is_held_out))
+    state = run_rounds(settings, splits, seed)
+    model = AdditiveModel.from_state(table, state)
+    predicted = sum(model.at_site(site).outputs(rows.values).sum() for site, rows in sites.items())
+    observed = sum(rows.values[table.target].sum() for rows in sites.values())
+    deviances = [
+        explain_deviance(model.at_site(site).outputs(rows.values), rows.values[table.target])
+        for site, rows in zip(sites, tests, strict=True)
+    ]
+    released = read_evaluation(table, state).metrics.get(RATIO)
+    is_warned = any(notice.code in ("clipped-values", "excess-noise") for notice in list_notices(table, state))
+    return Measured(
+        float(predicted / observed), float(np.mean(deviances)), released.ends if released else None, is_warned
+    )
+
+
+def measure_table(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
+    """Return the means over the runs, and how many runs had each outcome."""
+    settings, splits, tests = read_sites(folder, epsilon)
+    sites = {site: join_columns(list(split)) for site, split in splits.items()}
+    runs = [measure_run(settings, sites, tests, seed) for seed in range(repeats)]
+    ratios = [run.ratio for run in runs]
+    released = [(run.ratio, *run.interval) for run in runs if run.interval]
+    far_off = [run for run in runs if not _FAR_OFF[0] <= run.ratio <= _FAR_OFF[1]]
+    return {
+        "ratio": round(float(np.mean(ratios)), 2),
+        "range": [round(min(ratios), 2), round(max(ratios), 2)],
+        "explained_deviance": round(float(np.mean([run.deviance for run in runs])), 3),
+        "released": len(released),
+        "upper_bounds": sum(low == 0 for _, low, _ in released),
+        "covered": sum(low <= ratio <= high for ratio, low, high in released),
+        "warned": sum(run.is_warned for run in runs),
+        "far_off": len(far_off),
+        "far_off_and_warned": sum(run.is_warned for run in far_off),
+    }
+
+
+@click.command()
+@click.argument("folders", nargs=-1, required=True, type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option("--epsilon", default=4.0, show_default=True, type=click.FloatRange(0, min_open=True))
+@click.option("--repeats", default=10, show_default=True, help="Runs per table.")
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
+def main(folders: tuple[Path, ...], epsilon: float, repeats: int, out: Path | None) -> None:
+    """Measure, and print JSON."""
+    tables = {folder.name: measure_table(folder, epsilon, repeats) for folder in folders}
+    publish({"privacy": f"ε = {epsilon:g} for one example at δ = 1e-5", "repeats": repeats, "tables": tables}, out)
+
+
+if __name__ == "__main__":
+    main()
