@@ -30,10 +30,10 @@ from fedbucket.exchange.endings import ending
 from fedbucket.exchange.errors import AlreadyExists, NotFound
 from fedbucket.exchange.heartbeats import HeartbeatSender
 from fedbucket.exchange.public import (
-    BUFFERS,
     disputed,
     final_reason,
     is_stopped,
+    keep_stored_buffers,
     newest_model,
     open_model,
     participants,
@@ -44,7 +44,6 @@ from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import ObjectInfo, Store, exists, put
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.exchange.triggers.steps import Step, Steps, take_step
-from fedbucket.exchange.weights import layout
 
 log = logging.getLogger(__name__)
 
@@ -97,15 +96,8 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> None:
         DifferentContent: the federation exists with other settings or another model 0.
     """
     put(store, str(keys.Settings(settings.name)), settings.to_bytes())
-    key, metadata = str(keys.Model(settings.name, 0)), layout.layout_of(model).metadata
-    if (
-        BUFFERS in metadata
-        and exists(store, key)
-        and BUFFERS not in open_model(store, settings.name, 0).layout.metadata
-    ):
-        # A version that recorded no buffers started this federation: keep its model 0 as it is.
-        model = layout.dump(layout.load(model), {name: metadata[name] for name in metadata.keys() - {BUFFERS}})
-    put(store, key, model)
+    key = str(keys.Model(settings.name, 0))
+    put(store, key, keep_stored_buffers(store, key, model))
 
 
 def request_stop(store: Store, settings: FederationSettings) -> None:

@@ -26,7 +26,7 @@ from fedbucket.exchange.consortium import (
 )
 from fedbucket.exchange.errors import AlreadyExists, InvalidDocument, NotFound, ObjectTooLarge, Refused
 from fedbucket.exchange.heartbeats import read_presence
-from fedbucket.exchange.public import FINAL, is_stopped, starting_clients
+from fedbucket.exchange.public import FINAL, is_stopped, keep_stored_buffers, starting_clients
 from fedbucket.exchange.records import Receipt, Stop
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.settings.releases import required_version
@@ -59,6 +59,7 @@ def propose(store: Store, settings: FederationSettings, model: bytes, version: s
     """
     version = version or required_version(settings)
     requirement = Requirement(federation=settings.name, version=version, roster=tuple(settings.roster))
+    model = keep_stored_buffers(store, str(keys.InitialModel(settings.name)), model)
     objects = {
         str(keys.Settings(settings.name)): settings.to_bytes(),
         str(keys.InitialModel(settings.name)): model,

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
         FederatedRegressor as FederatedRegressor,
     )
     from fedbucket.interactive.scorers import SiteScorer as SiteScorer
+    from fedbucket.interactive.script_study import new_from_model
     from fedbucket.interactive.study import Study, StudyWarning
     from fedbucket.models.table_model import TableModel
     from fedbucket.runs.loading import Source
@@ -40,6 +41,7 @@ __all__ = [
     "connect",
     "load",
     "new",
+    "new_from_model",
     "open",
     "run",
 ]
@@ -48,6 +50,7 @@ _LAZY = {
     **{name: f"fedbucket.interactive.estimators:{name}" for name in _ESTIMATORS},
     "SiteScorer": "fedbucket.interactive.scorers:SiteScorer",
     "new": "fedbucket.interactive.creation:new",
+    "new_from_model": "fedbucket.interactive.script_study:new_from_model",
     "Result": "fedbucket.runs.result:Result",
     "Study": "fedbucket.interactive.study:Study",
     "StudyWarning": "fedbucket.interactive.study:StudyWarning",
@@ -154,9 +157,8 @@ def connect(client: str | Path = "client.toml", study: str | None = None, *, qui
     Example:
         with fedbucket.connect("client.toml") as client:
             for round in client.rounds():
-                model.load_state_dict(round.state_dict())
-                train(model)
-                round.submit(model.state_dict())
+                round.train(model, dataset, loss)
+            client.final_model().load_into(model)
     """
     from fedbucket.connection.connection import Connection
     from fedbucket.extras import own_errors

@@ -117,6 +117,7 @@ KIND_FOLDERS = {name.partition(".")[0] for name in KINDS.values()}
 # Code that exists for one kind alone, with that kind's folder.
 FOR_ONE_KIND = {
     "fedbucket/learners/kinds.py": "arrays",  # tells a NumPy task from a PyTorch task
+    "fedbucket/connection/pytorch.py": "neural",  # `round.train`
     "fedbucket/audit/one_round.py": "neural",  # audits DP-SGD
     "fedbucket/deployment/torchrun.py": "neural",  # starts the ranks of private PyTorch rounds
     "fedbucket/runs/export_files.py": "neural",  # `--to peft`

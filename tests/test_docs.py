@@ -268,7 +268,8 @@ def test_the_format_names_every_key_and_no_other() -> None:
 @pytest.mark.parametrize("name", RECORDS)
 def test_the_format_names_every_field_of_a_record_and_no_other(name: str) -> None:
     text = section(FORMAT, name)
-    assert set(listed(text)) == set(RECORDS[name].model_fields)
+    stored = {field for field, info in RECORDS[name].model_fields.items() if not info.exclude}
+    assert set(listed(text)) == stored
     for field in RECORDS[name].model_fields.values():
         for word in words_of(field.annotation):
             assert f"`{word}`" in text, f"{name}: {word}"

@@ -9,6 +9,7 @@ from fedbucket.client.assignment import Learn
 from fedbucket.client.checkpoints import Pace
 from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.privacy.noise import Source, system_bytes
+from fedbucket.exchange import keys
 from fedbucket.exchange.errors import (
     SettingsError,
 )
@@ -67,6 +68,8 @@ class Client:
         erasable_state: `state`, if the client may delete its working files there; None for functions and jobs.
         has_external_weights: whether `learn` returns what a user's own code has trained. Only such a client makes the
             releases of a federation with `trainer = "external"`, and it makes no others.
+        downloaded_model: the round's global model, if the caller has read it already.
+        on_release: called when this process, and no other, has stored a round's release.
     """
 
     settings: ClientSettings
@@ -83,6 +86,8 @@ class Client:
     known_entries: Entries | None = None
     erasable_state: PrunableStore | None = None
     has_external_weights: bool = False
+    downloaded_model: bytes | None = None
+    on_release: Callable[[keys.Release], None] = lambda _: None
 
     @cached_property
     def entries(self) -> Entries:

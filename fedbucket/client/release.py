@@ -93,7 +93,7 @@ def compute_release(
             return None
         if account:
             is_first = _check_first_charge(client, settings, round_)
-        model = _read_model(parent, settings.name, round_, model_sha256)
+        model = client.downloaded_model or _read_model(parent, settings.name, round_, model_sha256)
         if mechanism:
             mechanism.refuse_impossible_release(layout.load(model))
         with attempting(client.state, settings.name, round_, client.time_limit):
@@ -190,4 +190,6 @@ def _store_release(client: Client, release: keys.Release, data: bytes) -> tuple[
             release,
             client.settings.id,
         )
+    else:
+        client.on_release(release)
     return release, client.state.read(str(release), limit=ANY_SIZE)

@@ -111,6 +111,13 @@ _WITHOUT_TABLES = [
         f"noise. {DP_SGD} needs less computing, and adds more noise.  [default: {FULL_BATCH}]",
     ),
     click.Option(
+        ["--sampling-probability"],
+        type=click.FloatRange(0, 1, min_open=True),
+        metavar="Q",
+        help="With --epsilon, also for --protect example: the share of the examples in each step. Less saves "
+        "computing, and raises ε if secure aggregation fails.  [default: 1; proposed from 10,000 examples on]",
+    ),
+    click.Option(
         ["--deployed", "cards"],
         type=click.Path(exists=True, file_okay=False, path_type=Path),
         metavar="CARDS",
@@ -123,7 +130,7 @@ _SECTIONS = {
     **_KINDS.sections,
     "Wording of the results, which changes no number": _LABELS,
     "Your own training code, instead of --from": _WITHOUT_TABLES,
-    "Your own training loop, which submits finished weights": WEIGHT_OPTIONS,
+    "Your own script at each site": WEIGHT_OPTIONS,
 }
 _EXAMPLES = {"Try it on synthetic data": "fedbucket new trial"} | {
     purpose: f"fedbucket new study --from a.csv b.csv {options}"
@@ -201,7 +208,9 @@ def command(
             echo_lines([f"Created {written}", "next: review and edit it, then send it to the clients"])
         else:
             chosen = TEMPLATES[template] if template else None
-            new_federation(path, chosen, epsilon, mechanism, sites or DEFAULT_SITES)
+            new_federation(
+                path, chosen, epsilon, mechanism, sites or DEFAULT_SITES, options.get("sampling_probability")
+            )
             echo_lines(format_task_study(path / "federation.toml", chosen))
 
 
@@ -216,6 +225,8 @@ def _check_source_options(given: dict[str, Any]) -> None:
         raise click.UsageError("the cards of --deployed name the sites: leave out --sites")
     if given["masked"] is not None and first is None:
         raise click.UsageError("--secure-aggregation and --no-secure-aggregation need --from or --weights")
+    if given["sampling_probability"] is not None and (first is not None or given["epsilon"] is None):
+        raise click.UsageError("--sampling-probability needs --epsilon, and a task or --weights instead of --from")
     if mechanism and given["epsilon"] is None:
         raise click.UsageError("--mechanism needs --epsilon")
 

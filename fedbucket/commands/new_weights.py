@@ -3,21 +3,20 @@
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from string import ascii_lowercase
+from typing import Any
 
 import click
 
-from fedbucket.client.privacy.noise_level import describe_site_noise
 from fedbucket.commands.brief import echo_lines, format_command, format_notices, format_summary
 from fedbucket.commands.terminal import FILE, plain_errors
-from fedbucket.consortium.trial_text import describe_privacy
-from fedbucket.exchange.notices import Notice
+from fedbucket.consortium.script_study_text import list_script_fields, list_script_notices
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.settings.external import INITIAL_WEIGHTS
 from fedbucket.exchange.weights import layout
-from fedbucket.report.study_notices import list_study_notices
 from fedbucket.scaffold import DEFAULT_SITES
 from fedbucket.scaffold.external import DEFAULT_CLIP_NORM, DEFAULT_ROUNDS, ExternalRequest, write_external_federation
-from fedbucket.wording import count, some
+from fedbucket.scaffold.task_privacy import FULL_BATCH_ROUNDS
+from fedbucket.wording import count
 
 WEIGHT_OPTIONS = [
     click.Option(["--weights"], type=FILE, help="The initial weights: a safetensors or .npz file."),
@@ -28,17 +27,41 @@ WEIGHT_OPTIONS = [
         help="A site and its number of examples, which is its weight in the average. Repeatable.  "
         "[default: --sites of equal weight]",
     ),
-    click.Option(["--rounds"], type=click.IntRange(1), metavar="N", help=f"[default: {DEFAULT_ROUNDS}]"),
+    click.Option(
+        ["--protect"],
+        type=click.Choice(["example", "client"]),
+        help="What --epsilon protects. With example, scripts call round.train() or round.submit_gradients(). With "
+        "client, they submit finished weights, and the noise must hide a whole site.  [default: client]",
+    ),
+    click.Option(
+        ["--rounds"],
+        type=click.IntRange(1),
+        metavar="N",
+        help=f"[default: {DEFAULT_ROUNDS}; with --protect example, {FULL_BATCH_ROUNDS}]",
+    ),
     click.Option(
         ["--clip-norm"],
         type=click.FloatRange(0, min_open=True),
         metavar="C",
-        help="With --epsilon, which then protects a whole site: the largest L2 norm of an update.  "
+        help="With --epsilon: the largest L2 norm of an example's gradient, or of a site's update.  "
         f"[default: {DEFAULT_CLIP_NORM:g}]",
+    ),
+    click.Option(
+        ["--quorum"],
+        type=click.IntRange(1),
+        metavar="N",
+        help="How many sites a round needs.  [default: all with secure aggregation, otherwise a majority]",
+    ),
+    click.Option(["--share-metrics"], is_flag=True, help="Let the scripts send their metrics, without noise."),
+    click.Option(
+        ["--untrained"],
+        multiple=True,
+        metavar="PATTERN",
+        help="Tensors that no gradient trains, such as 'encoder.*'. Batch statistics are detected. Repeatable.",
     ),
 ]
 _OWN = {option.name for option in WEIGHT_OPTIONS}
-_SHARED = {"path", "epsilon", "no_privacy", "sites", "masked"}
+_SHARED = {"path", "epsilon", "no_privacy", "sites", "masked", "sampling_probability"}
 
 
 def check_weight_options(context: click.Context) -> None:
@@ -55,18 +78,34 @@ def check_weight_options(context: click.Context) -> None:
 def create_from_weights(context: click.Context) -> None:
     """Create the federation that the command's options ask for, and describe it."""
     options, path = context.params, context.params["path"]
-    if options["clip_norm"] is not None and options["epsilon"] is None:
-        raise click.UsageError("--clip-norm needs --epsilon")
+    _check_privacy_options(options)
+    unit = options["protect"] or "client"
+    default_rounds = FULL_BATCH_ROUNDS if unit == "example" else DEFAULT_ROUNDS
     request = ExternalRequest(
         options["weights"],
         _parse_clients(options["clients"], options["sites"]),
         options["epsilon"],
         options["masked"],
-        options["rounds"] or DEFAULT_ROUNDS,
+        options["rounds"] or default_rounds,
         options["clip_norm"] or DEFAULT_CLIP_NORM,
+        unit=unit,
+        sampling_probability=options["sampling_probability"],
+        quorum=options["quorum"],
+        share_metrics=options["share_metrics"],
+        untrained=options["untrained"],
     )
     with plain_errors():
         echo_lines(_describe(path, write_external_federation(path, request)))
+
+
+def _check_privacy_options(options: dict[str, Any]) -> None:
+    for name, flag in (("clip_norm", "--clip-norm"), ("protect", "--protect")):
+        if options[name] is not None and options["epsilon"] is None:
+            raise click.UsageError(f"{flag} needs --epsilon")
+    if options["protect"] == "example" and not options["clients"]:
+        raise click.UsageError("--protect example needs each site's number of examples: add --client ID=EXAMPLES")
+    if options["protect"] != "example" and options["sampling_probability"] is not None:
+        raise click.UsageError("--sampling-probability needs --protect example")
 
 
 def _parse_clients(pairs: Sequence[str], sites: int | None) -> dict[str, int]:
@@ -85,25 +124,7 @@ def _parse_clients(pairs: Sequence[str], sites: int | None) -> dict[str, int]:
 
 def _describe(path: Path, settings: FederationSettings) -> Iterator[str]:
     weights = layout.load((path / INITIAL_WEIGHTS).read_bytes())
-    dimension = layout.count_floating(weights)
-    is_equal = settings.guarantee is not None or len({entry.examples for entry in settings.client}) == 1
-    fields = {
-        "Sites": f"{some(settings.roster, 6)}, weighted {'equally' if is_equal else 'by their examples'}",
-        "Model": f"{count(dimension, 'weight')}; every party will see {path / INITIAL_WEIGHTS}",
-        "Privacy": describe_privacy(settings),
-    }
-    yield from format_summary(
-        f"Created {settings.name}: {count(settings.rounds, 'round')} of your own training", fields
-    )
-    if settings.guarantee is not None:
-        notices, site_noise = (
-            [*list_study_notices(settings, weights=dimension)],
-            describe_site_noise(settings, dimension),
-        )
-        if all(notice.detail != site_noise for notice in notices):
-            notices.insert(0, Notice("excess-noise", site_noise))
-        if any(name.endswith(("running_var", "moving_variance")) for name in weights):
-            negative = "Noise can make the variances of batch normalisation negative."
-            notices.append(Notice("excess-noise", negative, remedy="Use group normalisation."))
-        yield from format_notices(notices)
+    headline = f"Created {settings.name}: {count(settings.rounds, 'round')} of your own training"
+    yield from format_summary(headline, list_script_fields(path, settings, weights, "--quorum "))
+    yield from format_notices(list_script_notices(settings, weights))
     yield from format_command("next: ", ["fedbucket", "emulate", str(path / "federation.toml")])

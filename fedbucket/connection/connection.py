@@ -1,4 +1,4 @@
-"""A connection hands out global models and takes trained weights.
+"""A connection hands out global models and uploads what a script has trained.
 
 Every upload goes through `client.rounds`, which clips, adds noise, charges the ledger and masks as it does for a task.
 """
@@ -6,7 +6,8 @@ Every upload goes through `client.rounds`, which clips, adds noise, charges the 
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
@@ -15,56 +16,50 @@ import numpy as np
 
 from fedbucket.aggregator.public_view import public_outcome
 from fedbucket.client import rounds
+from fedbucket.client.assignment import Assignment, Learn
 from fedbucket.client.consent import agreed
 from fedbucket.client.context import Client
 from fedbucket.client.round_status import has_answered, is_round_open
+from fedbucket.client.update import Learned
+from fedbucket.connection.metrics import select_shared_metrics
+from fedbucket.connection.pytorch import ModuleTrainer
+from fedbucket.connection.round import Round as Round
 from fedbucket.connection.selection import Participant
-from fedbucket.connection.weights import GlobalModel, make_update
+from fedbucket.connection.weights import GlobalModel, make_update, refuse_finished_weights
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import find, sha256
 from fedbucket.exchange.endings import AS_INTENDED, ending
-from fedbucket.exchange.errors import BudgetExceeded, InvalidTensorFile, RoundClosed, RunStopped, StoreUnavailable
+from fedbucket.exchange.errors import (
+    BudgetExceeded,
+    InvalidTensorFile,
+    NotFound,
+    RoundClosed,
+    RunStopped,
+    StoreUnavailable,
+    TaskError,
+)
 from fedbucket.exchange.public import newest_model, read_rejections, read_settings
-from fedbucket.exchange.records import Finished
+from fedbucket.exchange.records import Best, Finished
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import ANY_SIZE, Store, exists
 from fedbucket.exchange.stores.urls import EMULATED_BUCKET
 from fedbucket.exchange.visible import visible
 from fedbucket.exchange.weights import layout
+from fedbucket.learners.tasks.tensor_roles import list_variances
 from fedbucket.operations.client_loop import describe_spending
 from fedbucket.operations.polling import SHORTEST_PAUSE, Pacing, WatchedFile
+from fedbucket.wording import some
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Round(GlobalModel):
-    """An open round, with the global model to train.
+class _Download:
+    """The global model that was read last, with its version in the parent's bucket."""
 
-    Attributes:
-        total: the agreed number of rounds.
-    """
-
-    total: int
-    connection: "Connection" = field(repr=False)
-
-    def submit(self, weights: Mapping[str, Any]) -> bool:
-        """Clip the update, add noise, charge the ledger, mask and upload, as far as the study has agreed on these.
-
-        Args:
-            weights: the trained tensors by name, of PyTorch or of any library that NumPy can convert.
-
-        Returns:
-            False if the round already had this client's release, which then stands. Nothing is charged twice.
-
-        Raises:
-            RoundClosed: the round has closed in the meantime. Nothing was charged.
-            TaskError: the tensors do not fit the global model. Nothing was charged, and others may be submitted.
-
-        Example:
-            round.submit(model.state_dict())
-        """
-        return self.connection.submit(self.number, sha256(self.content), weights)
+    key: str
+    version: str
+    content: bytes
 
 
 class Connection:
@@ -75,6 +70,7 @@ class Connection:
 
     Attributes:
         study: the study's full name.
+        trainer: keeps what `Round.train` reuses from round to round.
     """
 
     def __init__(self, path: Path, study: str | None, report: Callable[[str], None]) -> None:
@@ -84,6 +80,10 @@ class Connection:
         self._report: Callable[[str], None] = lambda line: report(visible(f"{self.study}: {line}"))
         self._finished: Finished | None = None
         self._submitted: int | None = None
+        self._missed: int | None = None
+        self._download: _Download | None = None
+        self._warnings: set[str] = set()
+        self.trainer = ModuleTrainer()
         self._rejected: set[int] = set()
         self._participant.find_settings(self.study)
 
@@ -127,12 +127,12 @@ class Connection:
 
         Example:
             for round in client.rounds():
-                round.submit(train(round.weights))
+                round.train(model, dataset, loss)
         """
         number = self._wait_for_round(-1, timeout)
         while number is not None:
             yield Round(number, self._read_model(number), self.settings.total_rounds, self)
-            if not has_answered(self._participant.client, self._parent, self.study, number):
+            if number != self._missed and not has_answered(self._participant.client, self._parent, self.study, number):
                 log.warning("warning: %s: %s has no update from %s", self.study, self._name_round(number), self.id)
             number = self._wait_for_round(number, timeout)
         self._report_ending()
@@ -141,7 +141,7 @@ class Connection:
         """Return the study's final model; raises RunStopped if it has not ended.
 
         Example:
-            model.load_state_dict(client.final_model().state_dict())
+            client.final_model().load_into(model)
         """
         finished = find(self._parent, str(keys.Finished(self.study)), Finished)
         if finished is None:
@@ -151,16 +151,60 @@ class Connection:
             raise InvalidTensorFile(f"the final model of {self.study} does not have the SHA-256 in finished.json")
         return GlobalModel(finished.round, content)
 
-    def submit(self, number: int, model_sha256: str, weights: Mapping[str, Any]) -> bool:
+    def best_model(self) -> GlobalModel:
+        """Return the model with the best shared metric under `stop.patience`, and otherwise the final model.
+
+        Example:
+            client.best_model().load_into(model)
+        """
+        best = find(self._parent, str(keys.Best(self.study)), Best)
+        if best is None:
+            return self.final_model()
+        return GlobalModel(best.round, self._read_model(best.round))
+
+    def submit(
+        self,
+        number: int,
+        model_sha256: str,
+        weights: Mapping[str, Any],
+        *,
+        metrics: Mapping[str, Any] | None = None,
+    ) -> bool:
         """Do what `Round.submit` does, for weights that were trained from the global model with this digest."""
-        client, name = self._prepare(), self._name_round(number)
-        is_repeated = exists(self.state, str(keys.Release(self.study, number)))
+        refuse_finished_weights(self.settings)
+        return self._release(number, model_sha256, partial(make_update, weights), metrics)
+
+    def submit_step(self, round_: Round, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:
+        """Upload the step of `Round.train` or `Round.submit_gradients`, whose `learn` clips each example's gradient."""
+        if not self.settings.protects_examples:
+            raise TaskError(
+                f"{self.study} does not protect single examples: train the model yourself and call round.submit(), or "
+                "create a study with `--epsilon 4 --protect example`. Nothing was charged or sent"
+            )
+        try:
+            return self._release(round_.number, sha256(round_.content), learn, metrics)
+        except RoundClosed:
+            self._missed = round_.number
+            self._warn_once(f"{self._name_round(round_.number)} closed before {self.id} answered. Nothing was charged")
+            return False
+
+    def _release(self, number: int, model_sha256: str, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:
+        """Answer a round, and return whether this call's update is the one that stands; raises RoundClosed."""
+        client = self._prepare()
+        name = self._name_round(number)
         if client is not None:
-            submitting = replace(client, learn=partial(make_update, weights), has_external_weights=True)
+            stored: list[keys.Release] = []
+            submitting = replace(
+                client,
+                learn=partial(self._learn_with_metrics, learn, metrics),
+                has_external_weights=True,
+                downloaded_model=self._find_download(number, model_sha256),
+                on_release=stored.append,
+            )
             answer = rounds.train(submitting, self.study, number, model_sha256)
             if answer is not None and answer.withdrawn:
                 raise BudgetExceeded(self._describe_withdrawal(number))
-            if answer is not None and not is_repeated:
+            if answer is not None and stored:
                 self._submitted = number
                 spending = describe_spending(client, self.settings)
                 self._report(f"{name}: uploaded {self._parent.url}/{answer}{spending}")
@@ -174,6 +218,16 @@ class Connection:
             "the current global model, and train from it"
         )
 
+    def _learn_with_metrics(self, learn: Learn, metrics: Mapping[str, Any] | None, assignment: Assignment) -> Learned:
+        # The assignment's settings have passed the consent check. A second reading from the parent might differ.
+        shared = select_shared_metrics(metrics, assignment.settings, self.id, self._warn_once)
+        return replace(learn(assignment), metrics=shared)
+
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            log.warning("warning: %s: %s", self.study, visible(message))
+
     @property
     def _parent(self) -> Store:
         return self._participant.open_parent(self.study)
@@ -186,7 +240,10 @@ class Connection:
         if self._participant.find_settings(self.study) is None:
             return None
         client = self._participant.prepare(self.study)
-        return client and replace(client, time_limit=0)  # no function trains these rounds, so none is waited for
+        if client is None:
+            return None
+        # No function trains these rounds, so none is waited for.
+        return replace(client, time_limit=0, known_entries=client.entries)
 
     def _wait_for_round(self, after: int, timeout: float | None) -> int | None:
         """Return the number of the next round to answer; None once the study has ended."""
@@ -245,10 +302,31 @@ class Connection:
         ends = (keys.UnmaskAnswer(self.study, self.id, self._submitted), keys.Model(self.study, self._submitted + 1))
         return not any(exists(self._parent, str(key)) for key in ends)
 
+    def _find_download(self, number: int, model_sha256: str) -> bytes | None:
+        """Return a global model without reading it again; None if it was not the last one read, or was replaced."""
+        download = self._download
+        if download is None or download.key != str(keys.Model(self.study, number)):
+            return None
+        with suppress(NotFound):  # the model of a closed round may have expired
+            if self._parent.stat(download.key).version == download.version and sha256(download.content) == model_sha256:
+                return download.content
+        return None
+
     def _read_model(self, number: int) -> bytes:
-        content = self._parent.read(str(keys.Model(self.study, number)), limit=ANY_SIZE)
-        if not all(np.isfinite(array).all() for array in layout.load(content).values()):
+        key = str(keys.Model(self.study, number))
+        version = self._parent.stat(key).version
+        content = self._parent.read(key, limit=ANY_SIZE)
+        self._download = _Download(key, version, content)
+        weights = layout.load(content)
+        if not all(np.isfinite(array).all() for array in weights.values()):
             raise InvalidTensorFile(f"global model {number} of {self.study} is not finite: ask the parent")
+        negative = [repr(name) for name in list_variances(weights) if (weights[name] < 0).any()]
+        if negative:
+            self._warn_once(
+                f"the global model has negative variances in {some(negative)}, so it predicts NaN. Noise causes that, "
+                "or a server optimizer in a study of fedbucket 0.4.0. Start a new study, under noise with group "
+                "normalisation"
+            )
         return content
 
     def _warn_of_rejections(self) -> None:

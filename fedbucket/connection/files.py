@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from fedbucket.connection.connection import Connection, Round
+from fedbucket.connection.weights import refuse_finished_weights
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import Document, sha256
 from fedbucket.exchange.errors import InvalidTensorFile, NotFound, RoundClosed
@@ -36,8 +37,9 @@ def fetch_to_file(connection: Connection, out: Path, timeout: float | None) -> R
     return round_
 
 
-def submit_file(connection: Connection, path: Path) -> bool:
+def submit_file(connection: Connection, path: Path, metrics: Mapping[str, float] | None = None) -> bool:
     """Submit a safetensors or .npz file to the round that was fetched last. Returns and raises as `Round.submit`."""
+    refuse_finished_weights(connection.settings)
     records = list(connection.state.list(keys.Fetched.prefix(federation=connection.study)))
     if not records:
         raise NotFound(f"no round of {connection.study} was fetched: run `fedbucket client fetch`, and train its model")
@@ -50,7 +52,7 @@ def submit_file(connection: Connection, path: Path) -> bool:
                 f"{path}: expected a safetensors or .npz file: {error}. Nothing was sent"
             ) from error
         _refuse_stale_file(path, weights.metadata, fetched, records)
-        return connection.submit(fetched.round, fetched.model_sha256, weights)
+        return connection.submit(fetched.round, fetched.model_sha256, weights, metrics=metrics)
 
 
 def _refuse_stale_file(

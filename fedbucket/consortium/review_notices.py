@@ -10,6 +10,7 @@ from fedbucket.exchange.approved_rounds import count_rounds_for_model
 from fedbucket.exchange.notices import Notice, without_repeats
 from fedbucket.exchange.promise import TotalEpsilon
 from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.statement import SCRIPT_DUTIES
 from fedbucket.report.study_notices import list_study_notices
 from fedbucket.results.rounding import round_epsilon
 from fedbucket.wording import some
@@ -40,13 +41,10 @@ def list_review_notices(review: Review) -> tuple[Notice, ...]:
 def warn_of_custom_code(settings: FederationSettings) -> list[Notice]:
     """Return the notice of a study that runs a custom task, or each member's own script."""
     if settings.is_external:
-        return [
-            Notice(
-                "custom-code",
-                "Each member runs its own code.",
-                "Our script must answer every round, and use only this table.",
-            )
-        ]
+        duties = "Our script must answer every round, and use only this table."
+        if settings.protects_examples:
+            duties += f" {SCRIPT_DUTIES}."
+        return [Notice("custom-code", "Each member runs its own code.", duties)]
     if settings.study is None or settings.study.task_sha256 is None:
         return []
     remedy = f"Have it reviewed: its SHA-256 starts with {settings.study.task_sha256[:12]}."

@@ -17,6 +17,7 @@ from fedbucket.exchange.settings import FederationSettings, Table, check_identif
 from fedbucket.exchange.settings.models import MODELS, REGRESSIONS, REPORTS, SUM_MODELS
 from fedbucket.exchange.settings.optional_masks import are_masks_optional, find_fallback_quorum, warn_of_dropped_masks
 from fedbucket.exchange.settings.reading import apply_change
+from fedbucket.exchange.settings.sampling import drop_calibration
 from fedbucket.learners.kinds import request_named
 from fedbucket.learners.proposals.defaults import (
     ADDITIONS,
@@ -204,6 +205,7 @@ def _requested(
     if problems := list(_refuse_changes(request.changes, roster)):
         raise SettingsError("--set", problems)
     content = deepcopy(dict(base)) | {"client": deepcopy(roster)}
+    drop_calibration(content)  # it depends on the roster and the quorum
     changes = {**_propose_analysis(content, source, request), **request.changes}
     if request.analysis is not None or changes.get("table.model") in REPORTS:
         content = _without_training(content, changes["table.model"])
@@ -279,6 +281,9 @@ def _propose_analysis(content: Mapping[str, Any], source: str, request: StudyReq
 def _without_training(content: Mapping[str, Any], model: Any) -> dict[str, Any]:
     """Return some settings without those that only training, or another model than this one, has."""
     kept = {name: value for name, value in content.items() if name not in _TRAINING_ONLY}
+    privacy = kept.get("privacy")
+    if model in SUM_MODELS and isinstance(privacy, dict) and privacy.get("mechanism") == "ornstein-uhlenbeck":
+        kept["privacy"] = privacy | {"sampling_probability": None}
     if model in REPORTS:
         kept["rounds"] = 1
         if isinstance(kept.get("table"), dict):

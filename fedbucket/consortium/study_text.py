@@ -127,8 +127,8 @@ def _list_settings(settings: FederationSettings) -> Iterator[str]:
     content = settings.model_dump(mode="json", exclude={"name", "client", "study"}, exclude_none=True)
     for unused in _ONLY_FOR_TASKS if settings.uses_sums else ():
         content.pop(unused, None)
-    if settings.is_external:
-        del content["train"]
+    if settings.is_external and not settings.protects_examples:
+        content["train"] = settings.train.model_dump(mode="json", include={"untrained", "tied"})
     columns = content.get("table", {}).pop("columns", {})
     sections = {name: section for name, section in content.items() if isinstance(section, dict)}
     yield _format_values({name: value for name, value in content.items() if name not in sections})

@@ -12,6 +12,7 @@ from fedbucket.exchange.records import Rejection, RejectionCode
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import Store, exists
 from fedbucket.exchange.versions import explain_unreadable
+from fedbucket.exchange.weights import layout
 from fedbucket.exchange.weights.file import WeightFile, open_weights
 from fedbucket.exchange.weights.layout import TensorCache
 
@@ -100,6 +101,19 @@ def name_buffers(settings: FederationSettings, names: Iterable[str]) -> dict[str
     """Return the metadata by which model 0 exempts its floating buffers from the server optimizer, if there is one."""
     listed = sorted(names)
     return {BUFFERS: json.dumps(listed, ensure_ascii=False)} if listed and settings.strategy.keeps_state else {}
+
+
+def keep_stored_buffers(store: Store, key: str, model: bytes) -> bytes:
+    """Return an initial model with the buffers of the one at `key`, if that exists. Earlier versions listed fewer."""
+    metadata = dict(layout.layout_of(model).metadata)
+    if BUFFERS not in metadata or not exists(store, key):
+        return model
+    stored = open_weights(store, key).layout.metadata
+    if BUFFERS in stored:
+        metadata[BUFFERS] = stored[BUFFERS]
+    else:
+        del metadata[BUFFERS]
+    return layout.dump(layout.load(model), metadata)
 
 
 def read_buffers(model: WeightFile) -> frozenset[str]:

@@ -27,6 +27,10 @@ ALWAYS_OUTSIDE = (
     ),
     ("Settings chosen by trial", "earlier trials on the same data that no ledger charged"),
 )
+SCRIPT_DUTIES = (
+    "ε holds only if the script prepares each example by itself (no scaling by the site's own statistics, no "
+    "oversampling), never fails because of a value, and keeps the examples out of everything else that it publishes"
+)
 _SHOWN = 3  # column names in a sentence
 
 
@@ -77,6 +81,8 @@ def _outside(settings: FederationSettings) -> Iterator[tuple[str, str]]:
             "A script's own failure or silence",
             "fedbucket does not run it, so its data can decide whether it submits",
         )
+    if settings.is_external and settings.protects_examples:
+        yield "A script that prepares one example from others, repeats it, or publishes it elsewhere", SCRIPT_DUTIES
     if settings.metrics.share == "open":
         yield "Metrics shared openly", "clients upload them without noise"
     yield from ALWAYS_OUTSIDE

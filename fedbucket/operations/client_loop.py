@@ -355,7 +355,7 @@ def describe_spending(client: Client, settings: FederationSettings) -> str:
     if budget is None or settings.guarantee is None:
         return ""
     state, dataset = client.state, client.settings.dataset
-    chain = Ledger(state, dataset).chain()
+    chain = Ledger(state, dataset, client.entries).chain()
     events = events_of(chain.charges.values())
     spent, spent_if_unmasked = epsilon(events, budget.delta), epsilon_without_masks(events, budget.delta)
     terms = f"({budget.in_words}){if_masks_fail(spent_if_unmasked, budget.in_words)}"

@@ -29,6 +29,7 @@ def new_federation(
     epsilon: float | None = None,
     mechanism: str | None = None,
     sites: int = DEFAULT_SITES,
+    sampling_probability: float | None = None,
 ) -> list[Path]:
     """Write a federation folder at `path`, named for its last part, and return its files.
 
@@ -38,11 +39,12 @@ def new_federation(
             secure aggregation.
         mechanism: "ornstein-uhlenbeck" or "dp-sgd"; None for the template's default.
         sites: how many clients share the synthetic examples.
+        sampling_probability: the share of the examples in each private step; None for the default.
 
     Raises:
         SettingsError: the folder exists, its name cannot be a federation's, or the template cannot be private.
     """
-    from fedbucket.scaffold.protection import create_keys  # these import this module
+    from fedbucket.scaffold.protection import generate_keys, write_keys  # these import this module
     from fedbucket.scaffold.task_privacy import protect_task
 
     check_identifier(path.name)
@@ -54,8 +56,10 @@ def new_federation(
     sizes = _share_rows(sites, private.scale if private else 1)
     texts = _format_settings(path.name, sizes, template)
     if epsilon is not None and private is not None:
-        keys = create_keys(path / "clients", list(sizes)) if sites >= FEWEST_MASKED else {}
-        texts |= protect_task(texts, epsilon, private._replace(mechanism=mechanism or private.mechanism), keys)
+        private_keys, public_keys = generate_keys(list(sizes)) if sites >= FEWEST_MASKED else ({}, {})
+        private = private._replace(mechanism=mechanism or private.mechanism)
+        texts |= protect_task(texts, epsilon, private, public_keys, sampling_probability)
+        write_keys(path / "clients", private_keys)
     files = {name: text.encode() for name, text in texts.items()} | dict(_make_data(template, sizes))
     for name, content in files.items():
         (path / name).parent.mkdir(parents=True, exist_ok=True)

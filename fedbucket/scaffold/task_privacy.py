@@ -7,13 +7,14 @@ from collections.abc import Mapping
 from fedbucket.exchange.promise import epsilon_if_masks_fail
 from fedbucket.exchange.settings import FederationSettings, validate
 from fedbucket.scaffold.protection import format_masks, format_privacy, limit_unmasked_epsilon
+from fedbucket.scaffold.sampling import add_sampling
 from fedbucket.scaffold.templates import DP_SGD, PrivateSettings
 
-_FULL_BATCH_ROUNDS = 100
-_FULL_BATCH = """\
-[train]                 # one step per round, on the mean of all examples' clipped gradients
+FULL_BATCH_ROUNDS = 100
+FULL_BATCH_SECTIONS = """\
+[train]                 # one step per round, on the mean of the examples' clipped gradients
 learning_rate = 1.0
-
+{more_training}
 [strategy]              # the parent's optimizer; tune its learning rate, and not the one above
 name = "fedadam"
 learning_rate = {rate}
@@ -40,14 +41,23 @@ delta = 1e-5
 
 
 def protect_task(
-    texts: Mapping[str, str], epsilon: float, private: PrivateSettings, public_keys: Mapping[str, str]
+    texts: Mapping[str, str],
+    epsilon: float,
+    private: PrivateSettings,
+    public_keys: Mapping[str, str],
+    share: float | None = None,
 ) -> dict[str, str]:
     """Return the federation.toml and the clients' files among `texts`, with differential privacy at this ε.
 
     Args:
         public_keys: by client, for secure aggregation; empty for none.
+        share: of the examples in each step; None for the default.
     """
+    if share is not None:
+        private = private._replace(sampling_probability=share)
     federation = _protect_federation(texts["federation.toml"], epsilon, private, public_keys)
+    if private.mechanism != DP_SGD:
+        federation = add_sampling(federation, share)
     settings = validate(FederationSettings, tomllib.loads(federation), "federation.toml")
     terms = f'mechanisms = ["{private.mechanism}"]\nmax_epsilon = {epsilon}'
     if epsilon_if_masks_fail(settings) is not None:
@@ -71,7 +81,10 @@ def _protect_federation(text: str, epsilon: float, private: PrivateSettings, pub
         rounds = private.rounds
         sections = _DP_SGD.format(rate=private.learning_rate, privacy=privacy, probability=private.sampling_probability)
     else:
-        rounds, sections = _FULL_BATCH_ROUNDS, _FULL_BATCH.format(rate=private.server_rate, privacy=privacy)
+        rounds, sections = (
+            FULL_BATCH_ROUNDS,
+            FULL_BATCH_SECTIONS.format(more_training="", rate=private.server_rate, privacy=privacy),
+        )
     head, roster = text[: text.index("[train]")], text[text.index("[[client]]") :]
     head = re.sub(r"(?m)^rounds = \d+", f"rounds = {rounds}", head)
     if public_keys:

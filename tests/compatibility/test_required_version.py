@@ -147,7 +147,8 @@ def list_features():
         {"stop": {"tolerance": 0.1}},
         {"rounds": 5},
     ]
-    return [*((table, {}) for table in tables), *(({}, other) for other in others)]
+    script = (None, {"trainer": "external"})
+    return [script, *((table, {}) for table in tables), *(({}, other) for other in others)]
 
 
 def list_combinations():

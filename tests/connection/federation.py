@@ -42,17 +42,20 @@ def shifted(weights, by):
 
 
 class Federation:
-    def __init__(self, folder, *options, initial=INITIAL):
-        create(folder, *options, initial=initial)
+    def __init__(self, folder, *options, initial=INITIAL, edit=lambda text: text):
+        if not (folder / "loop").exists():
+            create(folder, *options, initial=initial)
+        for file in (folder / "loop").rglob("*.toml"):
+            file.write_text(edit(file.read_text()))
         self.folder, self.bucket = folder / "loop", open_store((folder / "bucket").as_uri())
         self.settings = read_federation(self.folder / "federation.toml")
-        for client in EXAMPLES:
+        for client in self.settings.roster:
             state = f'state = "{(folder / client).as_uri()}"\n'
             pins = f'parent = "{self.bucket.url}"\nsettings_sha256 = "{self.settings.sha256}"\n'
             self.file(client).write_text(state + self.file(client).read_text() + pins)
             if self.settings.guarantee:
                 must("privacy", "open", self.file(client))
-        must("start", self.folder / "federation.toml", "--parent", self.bucket.url)
+        self.start_output = must("start", self.folder / "federation.toml", "--parent", self.bucket.url)
 
     def file(self, client="north"):
         return self.folder / "clients" / f"{client}.toml"
@@ -65,9 +68,13 @@ class Federation:
 
     def finish_round(self, train=lambda client, weights: shifted(weights, 1)):
         """Let every client that has not answered submit, each step from a new connection."""
+        self.answer_round(lambda client, round_: round_.submit(train(client, round_.weights)))
+
+    def answer_round(self, answer):
+        """Call answer(client, round) for every client that has not answered, and close the round."""
         for client in EXAMPLES:
             if round_ := poll(self.connect(client)):
-                round_.submit(train(client, round_.weights))
+                answer(client, round_)
         self.sweep()
         for client in EXAMPLES:
             poll(self.connect(client))

@@ -15,7 +15,6 @@ from fedbucket.emulators.placement import Placement
 from fedbucket.emulators.preparation import prepare_run
 from fedbucket.exchange.errors import ConsentRefused, SettingsError
 from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import read_federation
 from fedbucket.exchange.settings.releases import parse_version, required_version
 from fedbucket.exchange.weights import layout
 from fedbucket.runs.folder import RunFolder, read_folder
@@ -69,21 +68,6 @@ def test_submit_needs_a_fetch_and_refuses_a_file_of_an_earlier_round(tmp_path):
     for file in ("old.npz", "first.safetensors"):
         assert "is stale" in run("client", "submit", federation.file(), file).stderr
     assert len(federation.uploads()) == 1
-
-
-@pytest.mark.parametrize(
-    ("changes", "message"),
-    [
-        ({"privacy.unit": "example"}, "one example.*as a task"),
-        ({"privacy.unit": "person"}, "one person.*as a task"),
-        ({"privacy.unit": "example", "privacy.mechanism": "dp-sgd", "privacy.sampling_probability": 0.1}, "as a task"),
-        ({"metrics.share": "open"}, "only weights"),
-    ],
-)
-def test_a_promise_that_needs_control_of_the_training_is_refused(tmp_path, changes, message):
-    create(tmp_path, "--epsilon", 8)
-    with pytest.raises(SettingsError, match=message):
-        read_federation(tmp_path / "loop/federation.toml", changes)
 
 
 def test_new_says_that_a_network_learns_nothing_at_three_sites(tmp_path):

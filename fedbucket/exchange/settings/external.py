@@ -1,4 +1,4 @@
-"""The rules of `trainer = "external"`, where each client's own code trains and fedbucket sees only finished weights."""
+"""The rules of `trainer = "external"`, where each client answers the rounds from its own script."""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -15,15 +15,19 @@ INITIAL_WEIGHTS = "initial.safetensors"
 def list_external_conflicts(settings: "FederationSettings") -> Iterator[str]:
     """Yield the settings that cannot hold without control of the training."""
     trainer = f'trainer = "{EXTERNAL}"'
-    if settings.guarantee is not None and settings.guarantee.unit != "client":
+    if settings.protects_persons:
         yield (
-            f'privacy.unit: {trainer} needs mechanism = "ornstein-uhlenbeck" with unit = "client". Noise on finished '
-            f"weights cannot protect one {settings.guarantee.unit}, whose influence must be clipped during training. "
-            "For that, write the training as a task: `fedbucket new NAME --epsilon 4` creates one"
+            f'privacy.unit: {trainer} protects one "example" or one "client". To protect a person, make one example '
+            "of each person's rows"
         )
+    if settings.protects_examples and settings.privacy.mechanism != "dp-sgd" and settings.train.local_epochs > 1:
+        yield f'train.local_epochs: {trainer} with unit "example" takes one step per round: expected 1'
     if settings.table is not None:
         yield f"table: {trainer} reads no table: remove one of the two"
     if settings.study is not None and settings.study.task_sha256 is not None:
         yield f"study.task_sha256: {trainer} runs no task: leave out --task"
-    if settings.metrics.share != "none":
-        yield f'metrics.share: {trainer} uploads only weights: expected "none"'
+    if settings.metrics.share == "noised":
+        yield (
+            f"metrics.share: with {trainer}, nothing bounds the effect of one example on a script's metrics, so noise "
+            'cannot protect it: expected "none" or "open"'
+        )

@@ -129,6 +129,8 @@ class FederationSettings(Message):
             )
         yield from _study_conflicts(self)
         yield from list_sampling_conflicts(self)
+        if self.train.tied and not self.is_external:
+            yield 'train.tied: applies only with trainer = "external", since a task\'s model shows its ties: remove it'
         conflicts = list(list_external_conflicts(self)) if self.is_external else []
         if conflicts:
             yield from conflicts

@@ -24,7 +24,18 @@ def _masks_dp_sgd(settings: FederationSettings) -> bool:
     return settings.privacy.mechanism == "dp-sgd" and settings.secure_aggregation is not None
 
 
-RELAXED_RULES: Mapping[str, Sequence[Callable[[FederationSettings], bool]]] = {"0.2.0": [_masks_dp_sgd]}
+def _protects_examples_of_scripts(settings: FederationSettings) -> bool:
+    return settings.is_external and settings.protects_examples
+
+
+def _shares_metrics_of_scripts(settings: FederationSettings) -> bool:
+    return settings.is_external and settings.metrics.share == "open"
+
+
+RELAXED_RULES: Mapping[str, Sequence[Callable[[FederationSettings], bool]]] = {
+    "0.2.0": [_masks_dp_sgd],
+    "0.4.0": [_protects_examples_of_scripts, _shares_metrics_of_scripts],
+}
 """By release: tests for settings that satisfy its schema, but that one of its validators refuses."""
 
 _TYPES: Mapping[str, tuple[type, ...]] = {

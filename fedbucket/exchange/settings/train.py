@@ -40,9 +40,16 @@ class TrainSettings(Document):
     """With "bfloat16", forward passes run under autocast. The weights keep their dtype."""
     batch_norm: BatchNormChoice = Field("auto", exclude_if=lambda choice: choice == "auto")
     """Under differential privacy: stored statistics, GroupNorm, or the former where they are trained."""
+    untrained: tuple[str, ...] = Field((), exclude_if=lambda patterns: not patterns)
+    """Names or patterns of tensors that no gradient trains. A server optimizer only averages them."""
+    tied: tuple[Annotated[tuple[str, ...], Field(min_length=2)], ...] = Field((), exclude_if=lambda groups: not groups)
+    """With trainer = "external": groups of names that stand for one weight, which is clipped and noised once."""
 
     def list_conflicts(self, unit: str | None) -> Iterator[str]:
         """Yield the settings that would have no effect under a unit of privacy; None stands for no privacy."""
+        tied_names = [name for group in self.tied for name in group]
+        if len(set(tied_names)) < len(tied_names):
+            yield "train.tied: expected each name once: put all names of one weight into one group"
         if unit == "example" and self.micro_batch is not None:
             yield 'train.micro_batch: does not apply to unit "example": set micro_batch in client.toml instead'
         if unit == "example" and self.precision != "full":

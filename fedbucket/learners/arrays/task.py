@@ -21,12 +21,14 @@ from typing import Any
 import numpy as np
 
 from fedbucket.exchange.errors import TaskError, UnsupportedModel
+from fedbucket.exchange.public import name_buffers
 from fedbucket.exchange.records import Metrics
 from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.arrays.weights import Weights, as_weights, conform_weights, list_non_finite
 from fedbucket.learners.tasks.child_processes import ImportedTask, record_import, share_with_children
 from fedbucket.learners.tasks.code import blame_task, derive_seed, read_task
+from fedbucket.learners.tasks.tensor_roles import list_untrained
 from fedbucket.results.scores import Scores
 
 _REQUIRED, _OPTIONAL = ("initial_weights", "train"), ("evaluate", "load_model")
@@ -178,7 +180,8 @@ def dump_initial_model(task: ArrayTask, settings: FederationSettings, given: Wei
         weights = conform_weights(given, weights, problem, "expected a file with the same names and shapes")
         if unfit := list_non_finite(weights):
             raise TaskError(f"{problem}: {unfit} are too large for their dtype")
-    return layout.dump(weights, {"federation": settings.name, "round": "0"})
+    buffers = name_buffers(settings, list_untrained(settings, weights))
+    return layout.dump(weights, {"federation": settings.name, "round": "0"} | buffers)
 
 
 def _seed_globals(seed: int) -> None:

@@ -1,18 +1,24 @@
 """Weights that each client's own code trains, as a kind of model."""
 
+import logging
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.public import name_buffers
 from fedbucket.exchange.settings.external import INITIAL_WEIGHTS
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.kind import Description
-from fedbucket.learners.tasks.initial_weights import given_weights
+from fedbucket.learners.tasks.initial_weights import given_weights, read_base
 from fedbucket.learners.tasks.kind import TaskKind
+from fedbucket.learners.tasks.tensor_roles import list_trained, list_untrained, map_tied_names
 
 if TYPE_CHECKING:
     from fedbucket.learners.site import Site, SiteAccess
+
+log = logging.getLogger(__name__)
 
 
 class ExternalKind(TaskKind):
@@ -28,18 +34,31 @@ class ExternalKind(TaskKind):
                 "--init FILE"
             )
         weights = given_weights(init)
-        statistics = (name for name in weights if name.endswith(("running_mean", "running_var")))
-        metadata = {"federation": self.settings.name, "round": "0"}
-        return layout.dump(weights, metadata | name_buffers(self.settings, statistics))
+        for name, first_name in map_tied_names(self.settings, weights).items():
+            if not np.array_equal(weights[name], weights[first_name]):
+                raise TaskError(f"{init}: train.tied joins {first_name!r} and {name!r}, but their values differ")
+        untrained = list_untrained(self.settings, weights)
+        metadata = {"federation": self.settings.name, "round": "0"} | name_buffers(self.settings, untrained)
+        if self.settings.protects_examples:
+            if not list_trained(self.settings, weights):
+                raise TaskError(f"{init}: train.untrained leaves no weight to train")
+            metadata |= read_base(init.read_bytes())
+        elif self.settings.strategy.keeps_state and "arr_0" in weights and not untrained:
+            log.warning(
+                "warning: the tensors of %s have no names, so running statistics cannot be recognised. List any in "
+                "train.untrained, or the server optimizer can make a variance negative",
+                init,
+            )
+        return layout.dump(weights, metadata)
 
     def extract_init(self, model: bytes) -> bytes:
         return model
 
     def describe(self) -> Description:
-        return Description(
-            "A model that each member trains with its own code",
-            ("Only floating-point tensors are uploaded, and no metrics.",),
-        )
+        model = "A model that each member trains with its own code"
+        if self.settings.metrics.share == "open":
+            return super().describe()._replace(model=model)
+        return Description(model, ("Only floating-point tensors are uploaded, and no metrics.",))
 
     def load_task(self) -> object:
         raise self._refuse_to_train()

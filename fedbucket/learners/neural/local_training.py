@@ -74,6 +74,7 @@ from fedbucket.learners.neural.weights import (
     views_of,
 )
 from fedbucket.learners.ranks import Ranks
+from fedbucket.learners.tasks.tensor_roles import list_declared_untrained
 
 log = logging.getLogger(__name__)
 
@@ -113,6 +114,7 @@ def initial_model(
     refuse_non_finite_weights(module)
     weights = views_of({name: tensor for name, tensor in module.state_dict().items() if name not in left_out})
     buffers = floating(module).keys() - dict(module.named_parameters(remove_duplicate=False)).keys() - left_out
+    buffers |= list_declared_untrained(settings, weights)
     return layout.dump(weights, metadata | name_buffers(settings, buffers))
 
 

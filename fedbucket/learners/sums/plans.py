@@ -49,10 +49,22 @@ def spent_share(settings: FederationSettings, rounds: Sequence[int]) -> float:
 
 
 def unused_settings(settings: FederationSettings) -> list[str]:
-    """Return a warning if settings were given that the federation's table model does not read."""
+    """Return a warning of settings that the federation's table model, or a client's script, does not read."""
+    if settings.is_external and not settings.protects_examples:
+        return _warn_of_unused_training(settings)
     if settings.table is None or not settings.uses_sums or not (names := list(_unused(settings))):
         return []
     return [f'table.model = "{settings.table.model}" does not use ' + ", ".join(names)]
+
+
+def _warn_of_unused_training(settings: FederationSettings) -> list[str]:
+    given = settings.train.model_dump(exclude={"untrained", "tied"}, exclude_defaults=True)
+    if settings.train.learning_rate == UNUSED_RATE:
+        del given["learning_rate"]
+    if not given:
+        return []
+    names = series([f"train.{name}" for name in given])
+    return [f"Each site's script does its own training, and ignores {names}. Set that in the scripts instead."]
 
 
 def warn_of_superseded(settings: FederationSettings) -> list[Notice]:

@@ -24,6 +24,7 @@ def given_weights(path: Path) -> dict[str, NDArray[Any]]:
     try:
         with open_weight_file(path) as file:
             weights = dict(file)
+            weights |= {name: weights[kept] for name, kept in file.tied.items()}  # one array shows the tie
     except InvalidTensorFile as error:
         raise InvalidTensorFile(f"{path}: expected a safetensors file to start from: {error}") from error
     if PERSONALIZED in file.metadata:

@@ -18,6 +18,7 @@ from fedbucket.learners.kind import Description, ModelKind, TaskCode
 from fedbucket.learners.tasks.initial_weights import find_adapter, given_weights, read_base
 from fedbucket.learners.tasks.method_text import describe_training
 from fedbucket.learners.tasks.normalisation import describe_treatments, read_treatments
+from fedbucket.learners.tasks.tensor_roles import list_untrained
 from fedbucket.models.table_model import TableModel
 from fedbucket.results.stored_notices import store_notices
 from fedbucket.results.study import StudyResult
@@ -50,10 +51,8 @@ class TaskKind(ModelKind):
         weights = given_weights(init)
         if "arr_0" in weights:
             raise InvalidTensorFile(f"{init}: has numbers in place of names: pass --task, which supplies the names")
-        # Without a task, only the statistics of PyTorch's own normalisation layers are known to be buffers.
-        running = (name for name in weights if name.endswith(("running_mean", "running_var")))
         metadata = {"federation": self.settings.name, "round": "0"} | read_base(init.read_bytes())
-        return layout.dump(weights, metadata | name_buffers(self.settings, running))
+        return layout.dump(weights, metadata | name_buffers(self.settings, list_untrained(self.settings, weights)))
 
     def describe(self) -> Description:
         table, share = self.settings.table, self.settings.metrics.share

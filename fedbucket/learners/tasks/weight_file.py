@@ -32,6 +32,7 @@ class WeightFile(Mapping[str, NDArray[Any]]):
     Attributes:
         outline: for each tensor, zeros of its shape and type, which take no memory.
         metadata: that of a safetensors file.
+        tied: for each name of a tied weight that the file leaves out, the name under which it stores that weight.
 
     Raises:
         InvalidTensorFile: the file is of neither kind or is damaged, or a tensor does not fit into memory.
@@ -42,6 +43,7 @@ class WeightFile(Mapping[str, NDArray[Any]]):
         self._readers: dict[str, Callable[[], NDArray[Any]]] = {}
         self.outline: dict[str, NDArray[Any]] = {}
         self.metadata: dict[str, str] = {}
+        self.tied: dict[str, str] = {}
         start = self._read_range(0, len(_ONE_ARRAY))
         if start.startswith(_ONE_ARRAY):
             raise InvalidTensorFile("this is one array without a name: save named arrays with numpy.savez")
@@ -77,8 +79,9 @@ class WeightFile(Mapping[str, NDArray[Any]]):
         if "federation" not in self.metadata:  # a model of ours has all names, and a federation may be called "weight"
             # safetensors.torch.save_model keeps one name of a tied weight, and notes the others: left out → kept.
             for name, kept in self.metadata.items():
-                if kept in header.tensors:
-                    tensors.setdefault(name, header.tensors[kept])
+                if kept in header.tensors and name not in tensors:
+                    tensors[name] = header.tensors[kept]
+                    self.tied[name] = kept
         for name, tensor in tensors.items():
             self.outline[name] = _outline(tensor.shape, layout.decode(tensor.dtype, b"").dtype)
             self._readers[name] = partial(self._read_tensor, tensor, header.data_begin)

@@ -1,0 +1,177 @@
+"""Wrap the PyTorch objects of a user's script as a task, so that the trainer of tasks checks and trains them."""
+
+import copy
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.nn import Module
+from torch.utils.data import TensorDataset
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.client.device import check_device
+from fedbucket.client.privacy.noise import Source
+from fedbucket.client.update import Learned
+from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.settings import ClientSettings, FederationSettings
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.keras_models import has_keras_layers
+from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.learners.neural.preflight import check_task
+from fedbucket.learners.neural.task import Task, task_of
+from fedbucket.learners.neural.weights import tied
+
+log = logging.getLogger(__name__)
+
+_FALLBACK_SD = 0.02  # for a weight whose layer has no known initialisation, as in GPT-2
+
+
+@dataclass(frozen=True)
+class InitialModel:
+    """Global model 0 of a script's model, with what the settings must say about its tensors.
+
+    Attributes:
+        untrained: the floating-point tensors in `content` that have no gradient.
+        tied: the first name of a trained, tied weight, by each further name.
+    """
+
+    content: bytes
+    untrained: list[str]
+    tied: dict[str, str]
+
+
+def build_initial_model(model: Any, settings: FederationSettings) -> InitialModel:
+    """Return global model 0 as a task has it: without the frozen base, and with batch normalisation converted."""
+    task = _build_task({"model": _make_builder(model), "data": lambda *_: None}, "new_from_model()")
+    with keep_generators():
+        content = initial_model(task, settings)
+        module = task.model(0)
+    trained = {name for name, weight in module.named_parameters(remove_duplicate=False) if weight.requires_grad}
+    floating = {tensor.name for tensor in layout.layout_of(content).floating}
+    trained_ties = {name: first_name for name, first_name in tied(module).items() if name in trained}
+    return InitialModel(content, sorted(floating - trained), trained_ties)
+
+
+class ScriptModel:
+    """A script's model as it was when fedbucket first saw it. Training never changes the script's own module.
+
+    Args:
+        model: a module, or a function that builds one.
+        may_hold_global_weights: whether the script may have loaded the parent's weights into the module. The trainer
+            tests a model at weights that the parent cannot choose, so the copy then gets new ones.
+    """
+
+    def __init__(self, model: Any, normals: Source, uniforms: Source, *, may_hold_global_weights: bool) -> None:
+        self.original = model
+        self._build = _make_builder(model, reinitialise=may_hold_global_weights)
+        self._normals = normals
+        self._uniforms = uniforms
+        self._dataset: Any = None
+        self._training: LocalTraining | None = None
+        self._checked_arguments: tuple[object, ...] = ()
+        self._logged_notes: set[str] = set()
+
+    def train(self, assignment: Assignment, dataset: Any, loss: Any, collate: Any) -> Learned:
+        """Train the assignment's global model on `dataset`, and return the update; raises as `LocalTraining` does."""
+        assert assignment.client is not None, "a round names its client"
+        self._dataset = _to_dataset(dataset)
+        client = assignment.client.model_copy(update={"data": ""})  # the script has read the data
+        arguments = (client, loss, collate)
+        with keep_generators(), torch.enable_grad():
+            if self._training is None or arguments != self._checked_arguments:
+                self._training = self._prepare_training(client, assignment.settings, loss, collate)
+                self._checked_arguments = arguments
+            # No digest identifies a script's code, so a checkpoint could not be resumed safely.
+            return self._training(replace(assignment, saves=NO_CHECKPOINTS))
+
+    def _prepare_training(
+        self, client: ClientSettings, settings: FederationSettings, loss: Any, collate: Any
+    ) -> LocalTraining:
+        """Run the preflight checks that a deployed client runs for a task, and return its trainer."""
+        check_device(client.device, client.id)
+        functions = {"model": self._build, "data": self._read_split, "loss": loss, "collate": collate}
+        task = _build_task(functions, "round.train()")
+        dataset = task.data(client.data, "train")
+        assert dataset is not None, "the script has passed one"
+        notes = check_task(task, dataset, settings, client.device)
+        declared = settings.declared(client.id)
+        present = len(self._dataset)
+        if present < declared.examples and not declared.fits(present):
+            notes.append(f"{declared.examples} examples are declared, but there are only {present}")
+        for note in notes:
+            if note not in self._logged_notes:
+                log.warning("warning: %s: %s", client.id, note)
+                self._logged_notes.add(note)
+        return LocalTraining(client, Path(), self._normals, self._uniforms, load=lambda *_: task)
+
+    def _read_split(self, source: str, split: str) -> Any:
+        return self._dataset if split == "train" else None
+
+
+def _build_task(functions: dict[str, Any], name: str) -> Task:
+    """Return the task of the functions that are not None. Its errors start with `name`."""
+    given = {role: function for role, function in functions.items() if function is not None}
+    return replace(task_of(given, version=""), path=Path(name))
+
+
+def _to_dataset(dataset: Any) -> Any:
+    if isinstance(dataset, tuple) and dataset and all(getattr(part, "ndim", 0) for part in dataset):
+        if len({len(part) for part in dataset}) > 1:
+            raise TaskError("round.train(): expected inputs and targets of one length. Nothing was charged or sent")
+        dataset = TensorDataset(*map(torch.as_tensor, dataset))
+    if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
+        raise TaskError(
+            f"round.train(): expected a Dataset with a length, got {type(dataset).__name__}. fedbucket makes the "
+            "batches: for a DataLoader, pass its `dataset`. Nothing was charged or sent"
+        )
+    if not len(dataset):
+        raise TaskError("round.train(): the data set has no examples. Nothing was charged or sent")
+    return dataset
+
+
+def _make_builder(model: Any, *, reinitialise: bool = False) -> Callable[[], Any]:
+    """Return a function that gives a new copy of the model at each call."""
+    if has_keras_layers(model):
+        raise TaskError("a copy of a Keras model can rename its weights: pass the function that builds it instead")
+    if not callable(model):
+        raise TaskError(f"model: expected a torch.nn.Module or a function that builds one, got {type(model).__name__}")
+    if not isinstance(model, Module):
+        return partial(model)
+    snapshot = _copy_module(model).cpu()
+    if reinitialise:
+        _reinitialise(snapshot)
+    return partial(_copy_module, snapshot)
+
+
+def _copy_module(module: Module) -> Module:
+    # deepcopy refuses a computed tensor in an attribute, such as the weight that torch.nn.utils.weight_norm keeps.
+    copies = {}
+    for layer in module.modules():
+        for value in vars(layer).values():
+            if isinstance(value, torch.Tensor) and not value.is_leaf:
+                copies[id(value)] = value.detach().clone()
+    try:
+        return copy.deepcopy(module, copies)
+    except (TypeError, RuntimeError) as error:
+        raise TaskError(f"the model cannot be copied ({error}): pass the function that builds it instead") from error
+
+
+def _reinitialise(module: Module) -> None:
+    """Give the trained weights seeded random values, by their layer's own rule where PyTorch defines one."""
+    layer: Any
+    with keep_generators(), torch.no_grad():
+        torch.default_generator.manual_seed(0)
+        for weight in module.parameters():
+            if weight.requires_grad:
+                weight.normal_(std=_FALLBACK_SD)
+        for layer in module.modules():
+            is_built_in = type(layer).__module__.startswith("torch.nn.modules.")
+            is_trained = all(weight.requires_grad for weight in layer.parameters())
+            if is_built_in and is_trained and hasattr(layer, "reset_parameters"):
+                layer.reset_parameters()

@@ -1,0 +1,97 @@
+"""Find the tensors of a model that no gradient trains, and those that are tied, from their names and the settings.
+
+Sites that share their noise must all add it to the same tensors. So these rules are part of the protocol, and must not
+change for a started study.
+"""
+
+import re
+from collections.abc import Collection, Mapping
+from fnmatch import fnmatchcase
+from typing import Any
+
+from numpy.typing import NDArray
+
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.wording import some
+
+# The running statistics of PyTorch, Keras and Haiku, and Flax's collection of them.
+_STATISTIC = re.compile(r"(running_(mean|var)|moving_(mean|variance))(:0)?$|(^|[./])(batch_stats|(mean|var)_ema)[./]")
+# Flax and Keras's Normalization use plain names. A trained weight may have one of them, so only a pair counts.
+_PLAIN_VARIANCE = re.compile(r"(^|[./])(?:var|variance)(:0|[./]value)?$")
+_VARIANCE = re.compile(r"(^|[./_])(var|variance)(:0|[./]value|_ema[./]average)?$")
+
+
+def list_statistics(names: Collection[str]) -> set[str]:
+    """Return the names of running statistics, such as those of batch normalisation."""
+    statistics = {name for name in names if _STATISTIC.search(name)}
+    for name in names:
+        mean = _PLAIN_VARIANCE.sub(r"\1mean\2", name)
+        if mean != name and mean in names:
+            statistics |= {name, mean}
+    return statistics
+
+
+def list_variances(names: Collection[str]) -> list[str]:
+    """Return the names of running variances, sorted."""
+    return sorted(name for name in list_statistics(names) if _VARIANCE.search(name))
+
+
+def list_declared_untrained(settings: FederationSettings, names: Collection[str]) -> set[str]:
+    """Return the names that `train.untrained` matches; raises SettingsError for a pattern that matches none."""
+    untrained = set()
+    for pattern in settings.train.untrained:
+        matches = {pattern} if pattern in names else {name for name in names if fnmatchcase(name, pattern)}
+        if not matches:
+            known = some([repr(name) for name in sorted(names)], 6)
+            raise SettingsError(settings.name, [f"train.untrained: {pattern!r} matches no tensor of {known}"])
+        untrained |= matches
+    return untrained
+
+
+def list_untrained(settings: FederationSettings, names: Collection[str]) -> set[str]:
+    """Return the running statistics among `names`, and the tensors that the settings declare as untrained."""
+    return list_statistics(names) | list_declared_untrained(settings, names)
+
+
+def map_tied_names(settings: FederationSettings, weights: Mapping[str, NDArray[Any]]) -> dict[str, str]:
+    """Return the first name of each group in `train.tied`, by each of its further names.
+
+    Raises:
+        SettingsError: a group does not name floating-point tensors of one shape.
+    """
+    first_names = {}
+    for group in settings.train.tied:
+        arrays = [weights[name] for name in group if name in weights and weights[name].dtype.kind == "f"]
+        if len(arrays) < len(group) or len({array.shape for array in arrays}) > 1:
+            problem = f"train.tied: expected floating-point tensors of the model with one shape, got {list(group)}"
+            raise SettingsError(settings.name, [problem])
+        for name in group[1:]:
+            first_names[name] = group[0]
+    return first_names
+
+
+def group_tied_names(first_names: Mapping[str, str]) -> list[list[str]]:
+    """Return the value of `train.tied`, given the first name of a weight by each of its further names."""
+    groups: dict[str, list[str]] = {}
+    for name, first_name in first_names.items():
+        groups.setdefault(first_name, [first_name]).append(name)
+    return sorted(sorted(group) for group in groups.values())
+
+
+def find_shared_memory(weights: Mapping[str, NDArray[Any]]) -> dict[str, str]:
+    """Return the first name of each floating-point array that occurs under several names, by each further name."""
+    names_by_memory: dict[object, str] = {}
+    first_names = {}
+    for name, array in weights.items():
+        if array.dtype.kind == "f" and array.size:
+            first_name = names_by_memory.setdefault((array.ctypes.data, array.shape, array.strides), name)
+            if first_name != name:
+                first_names[name] = first_name
+    return first_names
+
+
+def list_trained(settings: FederationSettings, weights: Mapping[str, NDArray[Any]]) -> list[str]:
+    """Return the tensors that a script's gradients train, sorted. A tied weight has only its first name."""
+    floating = {name for name, array in weights.items() if array.dtype.kind == "f"}
+    return sorted(floating - list_untrained(settings, weights) - map_tied_names(settings, weights).keys())
