@@ -8,6 +8,7 @@ torchrun --nproc-per-node 2 train.py client.toml           the same on two proce
 import sys
 import tomllib
 import zlib
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -64,7 +65,8 @@ def take_part(settings: Path, rank: int, ranks: int) -> None:
             model.load_state_dict(round_.state_dict())
             broadcast(model, has_round=True)
             train(parallel, shard)
-            round_.submit(model.state_dict())
+            with suppress(fedbucket.RoundClosed):  # after a missed deadline, continue with the next round
+                round_.submit(model.state_dict())
         broadcast(model, has_round=False)
         model.load_state_dict(client.final_model().state_dict())
     inputs, labels = read_rows("test")

@@ -1,0 +1,106 @@
+"""What sampled rounds save and cost: the clients' CPU time and the accuracy on Fashion-MNIST. Prints JSON.
+
+    python -m benchmarks.sampled_rounds --examples 50000 --sites 5 --runs 3
+
+Each site answers from a script, with real ledgers and masks in folders, and with the settings of `new_from_model`.
+"""
+
+import time
+import uuid
+from contextlib import suppress
+from pathlib import Path
+from statistics import mean
+from tempfile import TemporaryDirectory
+
+import click
+import numpy as np
+import torch
+from click.testing import CliRunner
+
+import fedbucket
+from benchmarks.printing import publish
+from benchmarks.training import fashion_task
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.commands import main as fedbucket_command
+from fedbucket.connection.connection import Connection
+from fedbucket.exchange.settings import read_federation
+from fedbucket.exchange.stores import open_store
+
+Rows = tuple[torch.Tensor, torch.Tensor]
+
+
+def read_rows(split: str, count: int) -> Rows:
+    """Return the first images of a split, halved and scaled as in `fashion_task`."""
+    from examples.pretrained import read_fashion  # needs Pillow
+
+    images, labels = read_fashion(split, count)
+    halved = torch.nn.functional.avg_pool2d(torch.from_numpy(images.astype(np.float32)).unsqueeze(1), 2)
+    return (halved / 255 - 0.3) / 0.3, torch.from_numpy(labels)
+
+
+def start_study(file: Path, bucket: str) -> list[Connection]:
+    """Start the study in a bucket, and return each site's connection."""
+    pins = f'parent = "{bucket}"\nsettings_sha256 = "{read_federation(file).sha256}"\n'
+    _run_command("start", str(file), "--parent", bucket, "--yes")
+    connections = []
+    for client in sorted(file.parent.glob("clients/*.toml")):
+        client.write_text(f'state = "{client.with_suffix("").as_uri()}"\n{client.read_text()}{pins}')
+        _run_command("privacy", "open", str(client))
+        connections.append(fedbucket.connect(client, quiet=True))
+    return connections
+
+
+def measure(folder: Path, sites: dict[str, Rows], test: Rows, share: float, seed: int) -> tuple[float, float]:
+    """Return the final accuracy, and the CPU seconds of all clients."""
+    torch.manual_seed(seed)
+    model = fashion_task.model()
+    counts = {site: len(labels) for site, (_, labels) in sites.items()}
+    file = fedbucket.new_from_model(folder / "study", model, counts, sampling_probability=share)
+    parent = parent_rounds.Parent(open_store((folder / "bucket").as_uri()), open_store, 0)
+    connections = start_study(file, parent.store.url)
+    seconds = 0.0
+    while not (folder / "bucket/study/public/finished.json").exists():
+        start = time.process_time()
+        for connection in connections:
+            with suppress(TimeoutError, StopIteration):
+                next(connection.rounds(timeout=0)).train(model, sites[connection.id])
+        seconds += time.process_time() - start
+        parent_rounds.sweep(parent, uuid.uuid4().hex)
+    connections[0].final_model().load_into(model)
+    images, labels = test
+    return (model(images).argmax(dim=1) == labels).float().mean().item(), seconds
+
+
+def _run_command(*words: str) -> None:
+    result = CliRunner().invoke(fedbucket_command, words, catch_exceptions=False)
+    if result.exit_code:
+        raise click.ClickException(result.output)
+
+
+@click.command()
+@click.option("--examples", default=50_000, show_default=True, help="At all sites together.")
+@click.option("--sites", default=5, show_default=True)
+@click.option("--share", "shares", default=[1.0, 0.1], multiple=True, show_default=True)
+@click.option("--runs", default=3, show_default=True)
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
+def main(examples: int, sites: int, shares: tuple[float, ...], runs: int, out: Path | None) -> None:
+    """Compare the shares."""
+    torch.set_num_threads(1)
+    images, labels = read_rows("train", examples)
+    dealt = {f"site-{site}": (images[site::sites], labels[site::sites]) for site in range(sites)}
+    test = read_rows("t10k", 10_000)
+    rows = []
+    for share in shares:
+        accuracies = []
+        times = []
+        for seed in range(runs):
+            with TemporaryDirectory() as folder:
+                accuracy, seconds = measure(Path(folder), dealt, test, share, seed)
+            accuracies.append(round(accuracy, 4))
+            times.append(seconds)
+        rows.append({"share": share, "accuracies": accuracies, "client_cpu_s": round(mean(times), 1)})
+    publish({"rows": rows, "conditions": {"examples": examples, "sites": sites}}, out)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,64 @@
+"""A network in JAX on handwritten digits, with differential privacy for each image. It needs no PyTorch.
+
+python jax_digits.py new
+fedbucket emulate digits/federation.toml
+python jax_digits.py runs/digits/clients/north.toml    (and the same for south and west)
+"""
+
+import sys
+from typing import Any
+
+import jax
+import numpy as np
+from sklearn.datasets import load_digits
+
+import fedbucket
+
+SITES = ("north", "south", "west")
+ROWS = 500
+
+
+def read_rows(part: int) -> tuple[Any, Any]:
+    """Return one site's images and labels. The part after the last site's is the test set."""
+    pixels, labels = load_digits(return_X_y=True)
+    rows = np.random.default_rng(0).permutation(len(labels))[part * ROWS : (part + 1) * ROWS]
+    images = (pixels[rows] - 5) / 6  # public constants, and never the site's own statistics
+    return images.astype(np.float32), labels[rows]
+
+
+def initialise() -> dict[str, Any]:
+    hidden_key, output_key = jax.random.split(jax.random.key(0))
+    return {
+        "hidden": {"kernel": jax.random.normal(hidden_key, (64, 32)) / 8, "bias": jax.numpy.zeros(32)},
+        "output": {"kernel": jax.random.normal(output_key, (32, 10)) / 8, "bias": jax.numpy.zeros(10)},
+    }
+
+
+def predict(params: Any, images: Any) -> Any:
+    hidden = jax.numpy.tanh(images @ params["hidden"]["kernel"] + params["hidden"]["bias"])
+    return hidden @ params["output"]["kernel"] + params["output"]["bias"]
+
+
+def loss(params: Any, example: Any, seed: Any) -> Any:
+    """Return the loss of one example. Dropout would draw from `jax.random.key(seed)`."""
+    image, label = example
+    return -jax.nn.log_softmax(predict(params, image))[label]
+
+
+def take_part(settings: str) -> None:
+    params = initialise()
+    gradients = jax.jit(jax.vmap(jax.grad(loss), in_axes=(None, 0, 0)))
+    with fedbucket.connect(settings) as client:
+        rows = read_rows(SITES.index(client.id))
+        for round_ in client.rounds():
+            round_.submit_gradients(gradients, rows, like=params)
+        params = client.final_model().weights_like(params)
+    images, labels = read_rows(len(SITES))
+    print(f"test accuracy: {np.mean(predict(params, images).argmax(axis=1) == labels):.2f}")
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "new":
+        fedbucket.new_from_model("digits", initialise(), dict.fromkeys(SITES, ROWS), epsilon=4)
+    else:
+        take_part(sys.argv[1])
