@@ -373,7 +373,7 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.tables.site_split",
     ),
     "dask": ("fedbucket.client.dask_cluster",),
-    "sklearn": ("fedbucket.interactive.estimators",),
+    "sklearn": ("fedbucket.interactive.estimators", "fedbucket.interactive.scorers"),
     "sql": (
         "fedbucket.extraction.columns",
         "fedbucket.extraction.database",

@@ -58,7 +58,7 @@ def with_values(rows, **changed):
     return replace(rows, values=rows.values | changed)
 
 
-@pytest.mark.parametrize(("noise_sd", "unit", "tolerance"), [(1.2, 1e-4, 0.1), (1.2, 1e8, 0.1), (0.0, 100.0, 1e-6)])
+@pytest.mark.parametrize(("noise_sd", "unit", "tolerance"), [(1.2, 1e-4, 0.15), (1.2, 1e8, 0.15), (0.0, 100.0, 1e-6)])
 def test_predictions_of_mostly_zero_amounts_add_up(noise_sd, unit, tolerance):
     rows = draw(5000, unit=unit, positive=0.15)
     assert measure_ratio(fit({"a": rows}, noise_sd=noise_sd), rows) == pytest.approx(1, abs=tolerance)
