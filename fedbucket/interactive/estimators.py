@@ -26,6 +26,7 @@ from fedbucket.models.input_check import InputCheck
 from fedbucket.models.table_model import TableModel, list_site_warnings
 from fedbucket.runs.result import Result, remove_exact_figures
 from fedbucket.tables.normalising import level_key
+from fedbucket.tables.sources import tidy_names
 from fedbucket.wording import count, make_id, some
 
 _PASSING_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
@@ -76,8 +77,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         """Each column's share of the importances of an additive model or of trees; 0 for one that is left out."""
         check_is_fitted(self)
         importances = self.model_.importances
-        names = self._list_input_names() if hasattr(self, "n_features_in_") else self.model_.table.inputs
-        values = np.array([importances.get(name.strip(), 0.0) for name in names])
+        names = tidy_names(self._list_input_names()) if hasattr(self, "n_features_in_") else self.model_.table.inputs
+        values = np.array([importances.get(name, 0.0) for name in names])
         return np.asarray(values / (values.sum() or 1.0), np.float64)
 
     def personalize(self, X: Any, y: Any, site: Any = None, persons: Any = None) -> Self:
@@ -115,12 +116,13 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             raise UnusableInput("expected either fit(X, y, sites=…) with each row's site, or n_sites for random sites")
         frame = self._read_inputs(X, reset=True)
         check_consistent_length(frame, y, sites, persons)
-        inputs, arguments = list(frame.columns), dict(self.options or {})
+        inputs, arguments = tidy_names(frame.columns), dict(self.options or {})
         for name in sorted(arguments.keys() & _OWN_ARGUMENTS):
             raise UnusableInput(f"options: leave out {name!r}, which the estimator and fit have their own way to set")
         is_prediction = request_named(self.model) is request_named(None)
         if is_prediction and "inputs" not in arguments:
-            arguments["inputs"] = [name for name in inputs if not _names_site(frame[name], sites)] or None
+            labels = dict(zip(inputs, frame.columns, strict=True))
+            arguments["inputs"] = [name for name in inputs if not _names_site(frame[labels[name]], sites)] or None
         for role, values in {"target": y, "site": sites, "person": persons}.items():
             if values is not None:
                 arguments[role] = _add_column(frame, role, values)

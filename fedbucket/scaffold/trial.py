@@ -38,6 +38,7 @@ from fedbucket.tables.persons import count_sites_per_person
 from fedbucket.tables.proposal import Proposal
 from fedbucket.tables.sites import Sites
 from fedbucket.tables.sources import Source
+from fedbucket.tables.width import refuse_wide_table
 from fedbucket.wording import count
 
 _QUORUM = 2
@@ -144,7 +145,9 @@ def draft_trial(
     _require_new(path)
     if isinstance(files, OneTable) and request.reads_images and not getattr(request, "text", None):
         raise RequestError("site" if files.site else "sites", "images are not divided: give one folder per site")
-    uses_all_columns = scope.columns is None and not request.reads_images
+    chosen = request.only_inputs or scope.columns
+    refuse_wide_table("the inputs", len(chosen or ()))
+    uses_all_columns = chosen is None and not request.reads_images
     found = find_sites(files, scope.person, uses_all_columns)
     clients = {name: name if found.ids else str(table) for name, table in found.tables.items()}
     with open_tables(found.tables, uses_all_columns) as sites:

@@ -32,10 +32,10 @@ from fedbucket.tables.reading import unnamed
 from fedbucket.tables.sites import Sites
 from fedbucket.tables.target_shapes import find_rare_class, is_count
 from fedbucket.tables.value_counts import FEWEST_PERSONS, MAX_LEVELS, Seen, count_values
+from fedbucket.tables.width import MOST_COLUMNS, refuse_wide_table
 
 __all__ = ["FEWEST_PERSONS", "MOST_COLUMNS", "Proposal", "Seen", "choose_target", "count_values", "propose"]
 
-MOST_COLUMNS = 2000  # noise grows with √columns, and a longer schema cannot be reviewed
 _TARGET_NAMES = ("target", "label", "class", "outcome", "y")
 _MAX_LISTED_COLUMNS = 5  # in an error message
 
@@ -227,11 +227,7 @@ def _order_levels(sites: Sites, columns: Mapping[str, dict[str, Any]], target: s
 def _require_common_columns(sites: Sites) -> list[str]:
     """Return the columns that all files have, in the order of the first."""
     first = sites.files[0]
-    if len(sites.names) > MOST_COLUMNS:
-        raise TaskError(
-            f"{first}: expected at most {MOST_COLUMNS:,} columns, got {len(sites.names):,}: keep only those that the "
-            "model needs, because each one adds noise"
-        )
+    refuse_wide_table(first, len(sites.names))
     if len(sites.names) < 2 and len(sites.files) == 1:
         raise TaskError(
             f"{first}: expected a table: names in the first line, with one of , ; | or a tab between them, got "

@@ -110,3 +110,9 @@ def test_chosen_inputs_may_come_from_a_wide_frame_whose_header_is_read_once(monk
     study = fedbucket.new(frame, sites=2, target="gene0", inputs=["gene1"])
     assert list(study.settings.table.inputs) == ["gene1"]
     assert site_split.read_names.call_count == 1
+
+
+def test_an_estimator_refuses_too_many_inputs_before_their_rows_are_surveyed(monkeypatch):
+    monkeypatch.delattr(trial_sites, "Sites")
+    with pytest.raises(FedbucketError, match="at most 2,000 columns"):
+        fedbucket.FederatedRegressor(n_sites=3).fit(np.zeros((9, 2500)), np.arange(9))

@@ -45,6 +45,7 @@ def test_a_private_pickle_keeps_what_was_released_and_nothing_exact(rows):
     assert loaded.result_.answer == fitted.result_.answer
     assert loaded.result_.privacy == fitted.result_.privacy
     assert fitted.result_.tables.keys() - loaded.result_.tables.keys() == {"comparison", "means"}
+    assert loaded.feature_importances_.tolist() == [1.0]
     assert "AUC" in loaded.result_._repr_html_()
     expected = fitted.predict_proba(rows[[AGE]], sites="north")
     np.testing.assert_array_equal(loaded.predict_proba(rows[[AGE]], sites="north"), expected)
