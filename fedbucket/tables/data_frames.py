@@ -23,6 +23,7 @@ def format_frame(frame: Any, argument: str) -> bytes:
         require_readable_width(argument, len(frame.schema))
         table = pa.table(frame)
         _refuse_repeated_names(table.column_names, argument)
+        table = _order_enums(table, frame)
     else:
         hint = ": call its collect()" if hasattr(frame, "collect") else ""
         expected = "expected a data frame of pandas, Polars or Arrow, or a path"
@@ -37,6 +38,19 @@ def _refuse_repeated_names(names: list[str], argument: str) -> None:
     for name, times in Counter(names).items():
         if times > 1:
             raise RequestError(argument, f"expected the column {name!r} once, got it {times} times: rename them")
+
+
+def _order_enums(table: Any, frame: Any) -> Any:
+    """Mark the Enum columns of a Polars frame as ordered, which older versions of Polars do not export."""
+    polars = sys.modules.get("polars")
+    if polars is None or not isinstance(frame, polars.DataFrame):
+        return table
+    for index, (name, dtype) in enumerate(frame.schema.items()):
+        if isinstance(dtype, polars.Enum):
+            cells = table.column(index).combine_chunks()
+            ordered = pa.DictionaryArray.from_arrays(cells.indices, cells.dictionary, ordered=True)
+            table = table.set_column(index, name, ordered)
+    return table
 
 
 def _convert_pandas(frame: Any, argument: str) -> Any:
