@@ -12,6 +12,12 @@ SHOWN := docs examples infra
 AZURITE := .cache/azurite/node_modules/azurite
 AZURITE_VERSION := 3.35.0
 AZURE_CLI := .cache/azure-cli
+LOWEST := .cache/lowest
+# The tests that use the libraries most directly.
+LOWEST_TESTS := tests/extraction/test_command.py tests/interactive/test_new.py tests/tables/test_dialects.py \
+	tests/tables/test_meanings.py tests/runs/test_export.py tests/models/test_onnx_declared.py \
+	tests/exchange/stores/test_credentials.py tests/exchange/stores/test_s3.py tests/console/test_guards.py \
+	tests/learners/encoder/test_embedding.py tests/client/test_google_function.py tests/client/test_dask.py
 TOOLS := .cache/tools
 PROGRAMS := terraform=1.15.5 tflint minio-server minio-client actionlint shellcheck postgresql=18 \
 	terraform-provider-google=7.33.0 terraform-provider-azurerm=4.74.0 terraform-provider-azuread=3.8.0 \
@@ -28,7 +34,7 @@ SBOM = $(BIN)/python -W ignore::UserWarning -m cyclonedx_py requirements --outpu
 VERSION = -c 'import sys; print("%d.%d" % sys.version_info[:2])'
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long installation test-all fuzz soak conformance typed azurite requirements sbom lint site links breast-cancer loans cnn images lora-text pretrained clean help
+.PHONY: dev tools transformers terraform lint-ci demo console emulate test test-long installation lowest test-all fuzz soak conformance typed azurite requirements sbom lint site links breast-cancer loans cnn images lora-text pretrained clean help
 
 demo: $(VENV)/examples  ## a network for handwritten digits at twenty small sites, with secure aggregation and differential privacy
 	@$(BIN)/python -m examples.demo
@@ -75,9 +81,17 @@ installation: $(VENV)/dev azurite  ## install each role from the wheel, and the 
 
 # The slow tests leave over 15 GB of temporary files, which must not be kept in memory.
 test-all: export TMPDIR := $(or $(TMPDIR),/tmp)
-test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow
+test-all: $(VENV)/dev azurite transformers  ## every test, including those marked slow, and then `make lowest`
 	$(PYTEST) -n $(WORKERS) -m "not alone"
 	$(PYTEST) -m alone
+	$(MAKE) lowest
+
+# Old libraries use what their own dependencies have deprecated. Any warning that a user would see is still an error.
+lowest: $(VENV)/dev azurite  ## test with the lowest version of every dependency that pyproject.toml allows; needs Python 3.11
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(LOWEST)
+	$(BIN)/uv pip install --quiet --python $(LOWEST) --resolution lowest-direct --all-extras -r pyproject.toml --editable .
+	$(WITH_TOOLS) $(LOWEST)/bin/python -m pytest -q -m "not slow" $(LOWEST_TESTS) \
+		-W ignore::DeprecationWarning -W ignore::PendingDeprecationWarning -W ignore::ResourceWarning
 
 terraform:  ## fmt, validate, test and tflint in every folder of infra/; FEDBUCKET_TF_PLUGINS lists local plugin folders
 	$(WITH_TOOLS) $(PYTHON) infra/check.py

@@ -109,6 +109,7 @@ def test_without_a_server_mlflow_keeps_what_the_run_recorded_in_a_file(
 
 
 @pytest.mark.lengthy
+@pytest.mark.filterwarnings("ignore:The filesystem .* backend:FutureWarning")  # of MLflow 3.7
 def test_in_mlflow_a_run_that_goes_on_gets_what_is_new_and_no_number_twice(
     run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
