@@ -1,7 +1,7 @@
 """One private step from a script's function for per-example gradients, in any framework. This needs only NumPy.
 
 fedbucket calls the function, so it decides which examples it sees: each at most once, in a secret slot of a batch of
-fixed shape (`client.privacy.slots`). Each gradient is clipped in float64. `gradient_probe` tests the function first.
+fixed shape (`client.privacy.secret_slots`). Each gradient is clipped in float64. `gradient_probe` tests the function first.
 """
 
 import logging
@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.noise import Source
-from fedbucket.client.privacy.slots import HOLE, Slots, draw_round_slots, rounding
+from fedbucket.client.privacy.secret_slots import HOLE, Slots, draw_round_slots, rounding
 from fedbucket.client.update import Learned
 from fedbucket.connection.gradient_function import GradientFunction, Gradients
 from fedbucket.connection.gradient_probe import probing

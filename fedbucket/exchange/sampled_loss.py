@@ -22,7 +22,7 @@ _INTERVALS = (1e-3, 3e-4, 1e-4)  # discretisations of the privacy loss; the last
 # An interval of this share of a step's loss adds 0.01 % to ε. The excess grows with the square of the interval.
 _SHARE_OF_LOSS = 0.028
 _TOLERANCE = 1.001  # relative precision of a sampled step's z; about 0.2 % of ε
-# Bound on the probability that a step samples more examples than it has slots (`client.privacy.slots`).
+# Bound on the probability that a step samples more examples than it has slots (`client.privacy.secret_slots`).
 OVERFLOW = 1e-12
 _SMALLEST_MULTIPLIER, _LARGEST_MULTIPLIER = 0.2, 1e6  # the size of a PLD grows as 1/z²
 _COARSE_INTERVAL = 1e-2  # for the weak noise of a single client, whose losses are large

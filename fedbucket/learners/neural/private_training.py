@@ -21,7 +21,7 @@ from fedbucket.client.privacy.mechanisms import Difference, Mechanism
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
 from fedbucket.client.privacy.noise import Source
-from fedbucket.client.privacy.slots import draw_round_slots
+from fedbucket.client.privacy.secret_slots import draw_round_slots
 from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.neural.collation import tensors_of_task

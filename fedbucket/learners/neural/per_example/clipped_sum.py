@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from torch.func import vjp, vmap
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
-from fedbucket.client.privacy.slots import rounding as rounding
+from fedbucket.client.privacy.secret_slots import rounding as rounding
 from fedbucket.exchange.checks import count, positive
 from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.learners.neural.per_example import float32_sum as narrow

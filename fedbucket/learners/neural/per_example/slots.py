@@ -1,4 +1,4 @@
-"""Build PyTorch batches from the secret slots of `client.privacy.slots`."""
+"""Build PyTorch batches from the secret slots of `client.privacy.secret_slots`."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -7,11 +7,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedbucket.client.privacy.slots import HOLE as HOLE
-from fedbucket.client.privacy.slots import LANES
-from fedbucket.client.privacy.slots import Slots as Slots
-from fedbucket.client.privacy.slots import enough_slots as enough_slots
-from fedbucket.client.privacy.slots import random_slots as random_slots
+from fedbucket.client.privacy.secret_slots import HOLE as HOLE
+from fedbucket.client.privacy.secret_slots import LANES
+from fedbucket.client.privacy.secret_slots import Slots as Slots
+from fedbucket.client.privacy.secret_slots import enough_slots as enough_slots
+from fedbucket.client.privacy.secret_slots import random_slots as random_slots
 from fedbucket.exchange.checks import count
 from fedbucket.learners.neural.structures import map_tensors
 
