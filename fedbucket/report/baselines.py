@@ -43,11 +43,12 @@ def present_comparison(run: Run, summary: Mapping[str, Any]) -> StudyResult:
     if not run.trained and run.rounds:  # an untrained model's figures say nothing
         return StudyResult("")
     by_client = [_tabulate_clients(run, name) for name in _list_client_metrics(run)]
-    exhibits: list[Exhibit] = [*_list_test_tables(run), *by_client[:1], *_plot_rounds(run)]
+    exhibits: list[Exhibit] = [*_plot_rounds(run), *_list_test_tables(run), *by_client[:1]]
+    folded: list[Table] = []
     answer, context = _answer(run), list(_count_gains(run))
     if _leads_with_own_rows(run):
         name = _list_client_metrics(run)[0]
-        exhibits = [_tabulate_means(run, name), by_client[0], *_list_test_tables(run), *_plot_rounds(run)]
+        exhibits, folded = _arrange_for_own_rows(run, name, by_client[0])
         context = [*_count_ties(run, name), *_count_clear_gains(run, name), *([str(answer)] if run.results else [])]
         answer = _answer_for_own_rows(run, name)
     notices = [_warn_of_constant(summary)] if summary.get("near_constant") else []
@@ -58,9 +59,21 @@ def present_comparison(run: Run, summary: Mapping[str, Any]) -> StudyResult:
         context=tuple(context),
         notices=tuple(notices),
         exhibits=tuple(exhibits),
-        details=(*_tabulate_baselines(run), *by_client[1:], *gradients),
+        details=(*folded, *_tabulate_baselines(run), *by_client[1:], *gradients),
         methods=tuple(_describe_methods(run)),
     )
+
+
+def _arrange_for_own_rows(run: Run, name: str, by_site: Table) -> tuple[list[Exhibit], list[Table]]:
+    """Return the exhibits to show and the tables to fold, so that no shown table repeats a figure."""
+    means = _tabulate_means(run, name)
+    curves = _plot_rounds(run)
+    test_tables = list(_list_test_tables(run))
+    if _has_boosting(run) or not curves:
+        return [means, by_site, *test_tables, *curves], []
+    if run.results.keys() == {name}:  # the table of means has that row
+        test_tables = [table for table in test_tables if table.name != "test-set"]
+    return [*curves, by_site], [means, *test_tables]
 
 
 def _warn_of_constant(summary: Mapping[str, Any]) -> Notice:
@@ -256,7 +269,7 @@ def _tabulate_clients(run: Run, name: str) -> Table:
         head.append(f"Federated gain over {local} ({CI})")
         notes += ["A positive gain favours the federated model, and the smallest comes first."]
         notes += [_POINTS] if name == "accuracy" else []
-    notes += [PERSONALIZED_NOTE] if "personalized" in models else []
+    notes += [PERSONALIZED_NOTE.replace("`", "")] if "personalized" in models else []
     notes += [_OUTSIDE_EPSILON] if run.private else []
     axis = Axis(f"Gain over {local}", reference=0.0)
     place = _list_client_metrics(run).index(name)

@@ -89,10 +89,13 @@ def _warn_of_fallback(settings: FederationSettings, unmasked: float) -> Notice:
     remedy = "A smaller privacy.epsilon lowers it"
     if _can_tolerate_more_collusion(settings):
         remedy = "A smaller privacy.epsilon or a larger secure_aggregation.colluding lowers it"
+    remedy += ", with more noise."
+    if settings.samples_rounds:
+        remedy += " So does a larger privacy.sampling_probability, with more computing."
     return Notice(
         "weak-fallback",
         f"If secure aggregation fails, ε rises to {format_spent(unmasked)} for the same unit and δ, which is weak.",
-        remedy=f"{remedy}, with more noise.",
+        remedy=remedy,
     )
 
 
