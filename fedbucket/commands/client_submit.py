@@ -21,7 +21,15 @@ from fedbucket.connection.files import submit_file
     metavar="NAME VALUE",
     help="A metric of the fetched model, if the study shares metrics. Repeatable.",
 )
-def command(files: tuple[Path, ...], federation: str | None, metrics: tuple[tuple[str, float], ...] = ()) -> None:
+@click.option(
+    "--skip-closed", is_flag=True, help="If the round has closed, warn and exit with 0, so that a loop continues."
+)
+def command(
+    files: tuple[Path, ...],
+    federation: str | None,
+    metrics: tuple[tuple[str, float], ...] = (),
+    skip_closed: bool = False,
+) -> None:
     """Upload the weights that your own code has trained.
 
     CLIENT is a client.toml, by default the one in this folder. FILE is a safetensors or .npz file with the trained
@@ -36,6 +44,6 @@ def command(files: tuple[Path, ...], federation: str | None, metrics: tuple[tupl
         raise click.UsageError("expected one weight file, after the optional client.toml")
     with plain_errors():
         connection = Connection(clients[0] if clients else Path("client.toml"), federation, click.echo)
-        submit_file(connection, weights, dict(metrics) or None)
+        submit_file(connection, weights, dict(metrics) or None, skip_closed=skip_closed)
         if connection.settings.secure_aggregation is not None:
             click.echo("next: `fedbucket client fetch` helps to unmask the sum, so run it also after the last round")

@@ -1,5 +1,6 @@
 """Rounds by files. `fetch` records in private state which global model it handed out, and `submit` answers that one."""
 
+import logging
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -13,6 +14,8 @@ from fedbucket.exchange.errors import InvalidTensorFile, NotFound, RoundClosed
 from fedbucket.exchange.settings import Sha256
 from fedbucket.exchange.stores import ObjectInfo, put
 from fedbucket.learners.tasks.weight_file import open_weight_file
+
+log = logging.getLogger(__name__)
 
 _CLOCK_SLACK = 2.0  # seconds; some stores and file systems keep only whole ones
 
@@ -37,8 +40,14 @@ def fetch_to_file(connection: Connection, out: Path, timeout: float | None) -> R
     return round_
 
 
-def submit_file(connection: Connection, path: Path, metrics: Mapping[str, float] | None = None) -> bool:
-    """Submit a safetensors or .npz file to the round that was fetched last. Returns and raises as `Round.submit`."""
+def submit_file(
+    connection: Connection, path: Path, metrics: Mapping[str, float] | None = None, *, skip_closed: bool = False
+) -> bool:
+    """Submit a safetensors or .npz file to the round that was fetched last. Returns and raises as `Round.submit`.
+
+    Args:
+        skip_closed: warn and return False if the round has closed. A stale file still raises RoundClosed.
+    """
     refuse_finished_weights(connection.settings)
     records = list(connection.state.list(keys.Fetched.prefix(federation=connection.study)))
     if not records:
@@ -52,7 +61,13 @@ def submit_file(connection: Connection, path: Path, metrics: Mapping[str, float]
                 f"{path}: expected a safetensors or .npz file: {error}. Nothing was sent"
             ) from error
         _refuse_stale_file(path, weights.metadata, fetched, records)
-        return connection.submit(fetched.round, fetched.model_sha256, weights, metrics=metrics)
+        try:
+            return connection.submit(fetched.round, fetched.model_sha256, weights, metrics=metrics)
+        except RoundClosed as error:
+            if not skip_closed:
+                raise
+            log.warning("warning: %s", error)
+            return False
 
 
 def _refuse_stale_file(

@@ -10,6 +10,7 @@ from fedbucket.exchange.errors import ConsentRefused, TaskError
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.tasks.tensor_roles import list_statistics
 from tests.connection.federation import INITIAL, Federation, create, must, poll, shifted
+from tests.support.member_folders import run
 
 STATISTICS = [
     "bn.running_var",
@@ -126,6 +127,16 @@ def test_metrics_leave_only_if_the_study_shares_them(tmp_path, options, sent):
     must("client", "fetch", federation.file(), "--out", tmp_path / "global.npz")
     must("client", "submit", federation.file(), tmp_path / "global.npz", "--metric", "auc", 0.75)
     assert layout.layout_of(federation.upload()).metadata.get("metrics") == sent
+
+
+def test_shell_loop_can_survive_a_closed_round(tmp_path):
+    federation = Federation(tmp_path)
+    must("client", "fetch", federation.file(), "--out", tmp_path / "global.npz")
+    must("stop", federation.bucket.url, "--yes")
+    submit = ("client", "submit", federation.file(), tmp_path / "global.npz")
+    assert run(*submit).exit_code == 1
+    assert run(*submit, "--skip-closed").exit_code == 0
+    assert federation.uploads() == []
 
 
 def test_metrics_need_the_sites_consent(tmp_path):
