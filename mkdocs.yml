@@ -66,6 +66,7 @@ nav:
           - docs/tutorial/the-loop-by-hand.md
           - docs/how-to/pytorch-task.md
           - docs/how-to/own-training-loop.md
+          - docs/how-to/finished-weights.md
           - docs/how-to/other-frameworks.md
       - Coordinator:
           - docs/how-to/consortium.md

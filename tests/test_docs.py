@@ -253,7 +253,7 @@ def all_keys() -> Iterator[str]:
         of_study = {"federation": "cardio.readmission"} if kinds.index(kind) > kinds.index(keys.LedgerEntry) else {}
         number = {"number": 3 if kind in (keys.Attempt, keys.Checkpoint) else 12}
         names = [field.name for field in fields(kind) if field.name != "withdrawn"]
-        arguments = {name: (values | of_study | number)[name] for name in names}
+        arguments = {name: (values | of_study | number | {"settings_sha256": "5e" * 32})[name] for name in names}
         yield str(kind(**arguments))
         if "withdrawn" in {field.name for field in fields(kind)}:
             yield str(kind(**arguments, withdrawn=True))

@@ -1,4 +1,4 @@
-"""The tutorial "The loop by hand", from the wheel and in an empty folder, in both clouds."""
+"""The first tutorial, from the wheel and in an empty folder, in both clouds."""
 
 import os
 import re
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def installed(install):
     environment = install("emulators,local")
-    environment.python("-m", "pip", "install", "--quiet", "--constraint", ROOT / "constraints.txt", "safetensors")
+    environment.python("-m", "pip", "install", "--quiet", "--constraint", ROOT / "constraints.txt", "safetensors", "scikit-learn")
     return environment
 
 
@@ -45,4 +45,4 @@ def test_the_tutorial_prints_what_it_shows(installed, cloud, tmp_path, tmp_path_
     own = {"PATH": f"{installed.environment / 'bin'}{os.pathsep}{os.environ['PATH']}", "XDG_CACHE_HOME": cache}
     with Reader(tmp_path, inherited | own, cloud) as reader:
         reader.follow()
-    assert {page.parent.name for page in tmp_path.glob("runs/*/report.html")} == {"loop", "demo", "plain"}
+    assert {page.parent.name for page in tmp_path.glob("runs/*/report.html")} == {"digits", "demo", "plain"}

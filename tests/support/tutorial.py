@@ -1,4 +1,4 @@
-"""Follow the tutorial "The loop by hand": save its scripts, type its commands, and compare the output that it shows."""
+"""Follow the first tutorial: save its scripts, type its commands, and compare the output that it shows."""
 
 import re
 import shlex
