@@ -1,7 +1,8 @@
 """One private step from a script's function for per-example gradients, in any framework. This needs only NumPy.
 
 fedbucket calls the function, so it decides which examples it sees: each at most once, in a secret slot of a batch of
-fixed shape (`client.privacy.secret_slots`). Each gradient is clipped in float64. `gradient_probe` tests the function first.
+fixed shape (`client.privacy.secret_slots`). Each gradient is clipped in float64.
+`gradient_probe` tests the function first.
 """
 
 import logging

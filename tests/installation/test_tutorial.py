@@ -17,7 +17,9 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def installed(install):
     environment = install("emulators,local")
-    environment.python("-m", "pip", "install", "--quiet", "--constraint", ROOT / "constraints.txt", "safetensors", "scikit-learn")
+    environment.python(
+        "-m", "pip", "install", "--quiet", "--constraint", ROOT / "constraints.txt", "safetensors", "scikit-learn"
+    )
     return environment
 
 
