@@ -96,7 +96,7 @@ def test_the_imports_are_seen() -> None:
 
 
 def test_every_python_file_belongs_to_a_known_package() -> None:
-    strays = [path for path in sources() if path.relative_to(ROOT).parts[0] not in HOUSE | {"docs", "infra"}]
+    strays = [path for path in sources() if path.relative_to(ROOT).parts[0] not in HOUSE | {"deploy", "docs", "infra"}]
     assert not strays
 
 
@@ -372,7 +372,7 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.tables.site_files",
         "fedbucket.tables.site_split",
     ),
-    "dask": ("fedbucket.client.dask_cluster",),
+    "dask": ("fedbucket.client.dask_cluster", "fedbucket.client.dask_nanny"),
     "sklearn": ("fedbucket.interactive.estimators", "fedbucket.interactive.scorers"),
     "sql": (
         "fedbucket.extraction.columns",

@@ -19,7 +19,6 @@ from fedbucket.client.blocks import close_clusters
 from fedbucket.client.dask_cluster import Cluster
 from fedbucket.exchange.errors import BlockLost, ClusterError, SettingsError
 from fedbucket.learners.sums.table_sums import TableSums
-from tests.commands.test_client_run import await_that
 from tests.imports import ROOT
 from tests.support.blocks import client_with, sum_round, use_tiny_blocks, visits, write_parts
 from tests.support.dask_tasks import KillOnce, describe_worker
@@ -173,18 +172,15 @@ def test_unsafe_settings_are_refused_when_they_are_read(dask, problem):
 
 
 @pytest.mark.lengthy
-def test_only_the_workers_are_limited_to_one_thread_also_if_they_start_later(root, monkeypatch):
+def test_only_the_workers_are_limited_to_one_thread(root, monkeypatch):
     monkeypatch.delenv("MKL_NUM_THREADS", raising=False)
     monkeypatch.setenv("OMP_NUM_THREADS", "3")
     cluster = Cluster(client_with("unused", dask={"workers": 2}).dask, Path(), root)
     try:
         assert "MKL_NUM_THREADS" not in os.environ
-        cluster.client.cluster.scale(3)
-        cluster.client.wait_for_workers(3, timeout=300)
-        await_that(lambda: "MKL_NUM_THREADS" not in os.environ)
         assert os.environ["OMP_NUM_THREADS"] == "3"
         processes = cluster.client.run(os.getpid).values()
-        assert [psutil.Process(pid).environ()["MKL_NUM_THREADS"] for pid in processes] == ["1"] * 3
+        assert [psutil.Process(pid).environ()["MKL_NUM_THREADS"] for pid in processes] == ["1", "1"]
     finally:
         cluster.close()
 

@@ -23,7 +23,7 @@ def credential(tenant: str, client: str) -> FederatedCredential:
 
     def fetch_assertion() -> str:
         with suppress(AzureError, ValueError):
-            return identity.get_token(f"{AUDIENCE}/.default").token
+            return str(identity.get_token(f"{AUDIENCE}/.default").token)
         raise ClientAuthenticationError(NO_AZURE_TOKEN)
 
     return FederatedCredential(tenant, client, fetch_assertion)
