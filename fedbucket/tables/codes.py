@@ -25,10 +25,14 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
     for name, column in table.features.items():
         if not isinstance(column, Numeric) or column.duration or name in (table.exposure, table.exposure_column):
             continue
+        is_named = _CODE_NAME.search(name) is not None
+        texts = sites.values(name)
+        if not is_named and _ROWS_PER_CODE * max(map(len, texts)) > sum(site.total() for site in texts):
+            continue  # saves parsing a measurement's many values
         rows = sum(count_numbers(sites, name), Counter[float]())
         if len(rows) <= 2:
             continue
-        if _CODE_NAME.search(name) or _are_scattered(rows):
+        if is_named or _are_scattered(rows):
             codes[name] = int(rows.most_common(1)[0][0])
     return codes
 

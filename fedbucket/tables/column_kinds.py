@@ -30,7 +30,7 @@ from fedbucket.tables.value_counts import (
 )
 
 ROW_NUMBER = "is an identifier: it counts the rows"
-MANY_CODES = "different values, too many to use unasked"
+MANY_CODES = "different values, more than a category has by default"
 _MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
 _UNLIKELY_REPEATS = 20  # expected among random integers, so that none occurs with a probability of e⁻²⁰
 _SPARSEST = 100  # integers per row in the span of row numbers; of random ones, one in 200 would then be a repeat

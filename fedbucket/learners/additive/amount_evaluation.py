@@ -106,5 +106,5 @@ def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterato
         detail = "The rounds that set their level are missing, or ended with a large correction."
         yield Notice("clipped-values", f"{subject} can be far off on average.", detail, _REMEDY)
     elif Amounts.from_state(state).estimate_lost_share(float(state["level.caps"][0])) > _NOTABLE_LOSS:
-        detail = "Its largest amounts exceed what a bounded sum can count."
+        detail = "Its largest amounts exceed what a bounded sum can count, and noise can move their total either way."
         yield Notice("clipped-values", f"{subject} may be too low on average.", detail, _REMEDY)

@@ -93,3 +93,12 @@ def test_a_skewed_amount_is_judged_by_its_ratio(factor, is_found):
     rows.values["y"][:] = np.exp(1.7 * rows.values["dose"])
     outputs = np.full((5000, 1), factor * rows.values["y"].mean())
     assert bool(find_miscalibration(table_of(INPUTS, 0), [(outputs, rows)])) == is_found
+
+
+@pytest.mark.parametrize("unlisted_rows", [0, 400])
+def test_other_categories_have_an_effect_only_if_rows_have_them(unlisted_rows):
+    rows = draw(1000, 0)
+    rows.values["ward"][:unlisted_rows] = 3
+    model, _ = fit_sites({"a": rows, "b": draw(1000, 1)})
+    (ward,) = (effect for effect in model.results["effects"] if effect["column"] == "ward")
+    assert (ward["otherwise"] is not None) == bool(unlisted_rows)
