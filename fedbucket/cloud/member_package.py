@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from fedbucket.cloud.azure_pip import AZURE_PIP_OPTIONS as AZURE_PIP_OPTIONS
 from fedbucket.cloud.azure_pip import install_libraries
 from fedbucket.cloud.packaging import choose_variant, describe_excess, package, read_tasks
 from fedbucket.cloud.requirements import list_requirements, pin_file, read_requirements, refuse_conflicts

@@ -24,8 +24,9 @@ class Scheme:
         extra: the extra that installs its SDK, as in `pip install 'fedbucket[extra]'`; None if it needs none. Schemes
             with an extra are cloud buckets, whose URLs may continue with a prefix or an object's key.
         library: the top-level package of the SDK.
-        trusts: the kinds of `[[identity]]` that give access to a function of another cloud or tenant.
+        trust: the kind of `[[identity]]` that gives another cloud's function access; None if there is none.
         shared: whether settings may name it. An in-memory bucket means nothing to other processes.
+        tenant_trust: the kind of `[[identity]]` for a function in another tenant of the same cloud.
     """
 
     name: str
@@ -34,13 +35,26 @@ class Scheme:
     module: str
     extra: str | None = None
     library: str | None = None
-    trusts: tuple[str, ...] = ()
+    trust: str | None = None
     shared: bool = True
+    tenant_trust: str | None = None
+
+    @property
+    def trusts(self) -> tuple[str, ...]:
+        """All kinds of `[[identity]]` that give access to such a bucket."""
+        return tuple(kind for kind in (self.trust, self.tenant_trust) if kind is not None)
 
 
-GOOGLE = Scheme("gs", "[^/]+", "gs://bucket", "gcs", "gcp", "google", ("azure-to-gcp",))
+GOOGLE = Scheme("gs", "[^/]+", "gs://bucket", "gcs", "gcp", "google", "azure-to-gcp")
 AZURE = Scheme(
-    "az", "[^/]+/[^/]+", "az://account/container", "azure", "azure", "azure", ("gcp-to-azure", "azure-to-azure")
+    "az",
+    "[^/]+/[^/]+",
+    "az://account/container",
+    "azure",
+    "azure",
+    "azure",
+    "gcp-to-azure",
+    tenant_trust="azure-to-azure",
 )
 SCHEMES: tuple[Scheme, ...] = (
     Scheme("file", ".+", "file:///folder", "file"),

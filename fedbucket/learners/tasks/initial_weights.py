@@ -22,12 +22,10 @@ def given_weights(path: Path) -> dict[str, NDArray[Any]]:
         InvalidTensorFile: the file is of neither kind, or damaged, or nothing in it can be trained.
     """
     try:
-        with open_weight_file(path) as file:
-            weights = dict(file)
-            weights |= {name: weights[kept] for name, kept in file.tied.items()}  # one array shows the tie
+        weights, metadata = read_weight_file(path)
     except InvalidTensorFile as error:
         raise InvalidTensorFile(f"{path}: expected a safetensors file to start from: {error}") from error
-    if PERSONALIZED in file.metadata:
+    if PERSONALIZED in metadata:
         raise InvalidTensorFile(
             f"{path}: is a personalised model, which is not covered by differential privacy, and all parties can read "
             "model 0: start from the global model"
@@ -39,6 +37,14 @@ def given_weights(path: Path) -> dict[str, NDArray[Any]]:
         held = ", ".join(f"{name} ({kind})" for name, kind in kinds.items()) or "no tensor at all"
         raise InvalidTensorFile(f"{path}: expected floating-point weights to train, got {held}")
     return weights
+
+
+def read_weight_file(path: Path) -> tuple[dict[str, NDArray[Any]], dict[str, str]]:
+    """Return the tensors and the metadata of a safetensors or .npz file; raises InvalidTensorFile."""
+    with open_weight_file(path) as file:
+        weights = dict(file)
+    weights |= {name: weights[kept] for name, kept in file.tied.items()}  # one array shows the tie
+    return weights, file.metadata
 
 
 def find_adapter(path: Path) -> Path | None:

@@ -1,0 +1,31 @@
+"""Undocumented names of 0.4.0 whose code has moved or changed."""
+
+import numpy as np
+
+from fedbucket.cloud.member_package import AZURE_PIP_OPTIONS
+from fedbucket.exchange.stores.urls import AZURE, Scheme
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.tasks.initial_weights import read_weight_file
+from fedbucket.runs.folder import RunFolder
+
+
+def test_a_scheme_takes_and_names_its_trust():
+    assert AZURE.trust == "gcp-to-azure"
+    assert AZURE.trusts == ("gcp-to-azure", "azure-to-azure")
+    assert Scheme("x", ".+", "x://bucket", "x", trust="azure-to-gcp").trusts == ("azure-to-gcp",)
+
+
+def test_a_run_folder_names_its_earlier_downloads(tmp_path):
+    assert RunFolder(tmp_path).data == tmp_path / "data"
+
+
+def test_a_weight_file_is_read_with_its_ties_and_metadata(tmp_path):
+    path = tmp_path / "weights.safetensors"
+    path.write_bytes(layout.dump({"embedding": np.ones(2, np.float32)}, {"head": "embedding"}))
+    weights, metadata = read_weight_file(path)
+    assert weights["head"] is weights["embedding"]
+    assert metadata == {"head": "embedding"}
+
+
+def test_the_member_package_names_the_options_of_pip():
+    assert "--only-binary" in AZURE_PIP_OPTIONS
