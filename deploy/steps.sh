@@ -7,6 +7,11 @@ script="deploy/${0##*/}"
 work="$PWD/runs/try-it-$account"                 # all that a trial keeps on this machine: packages, settings, Terraform's state
 torch_index=https://download.pytorch.org/whl/cpu # PyTorch's builds for CPUs: those on PyPI bring some GB of CUDA
 
+quoted_account=$account # for the commands that are printed: a subscription's name may have spaces
+case $account in
+  *[!A-Za-z0-9._:-]*) quoted_account="'$(printf '%s\n' "$account" | sed "s/'/'\\\\''/g")'" ;;
+esac
+
 # The steps set these, and the report reads them.
 parent='' region='' suffix='' organisation='' has_applied=''
 . deploy/report.sh
@@ -28,7 +33,7 @@ choose_region() {
     *[!a-z0-9-]* | -*) stop "$region is not a region. Expected a name such as $default_region, or the word destroy." ;;
   esac
   [ -z "$kept" ] || [ "$kept" = "$region" ] ||
-    stop "This trial is in $kept. To move it to $region, remove it first: $script $account destroy"
+    stop "This trial is in $kept. To move it to $region, remove it first: $script $quoted_account destroy"
   export TF_VAR_region="$region" TF_VAR_location="$region"
 }
 
@@ -59,7 +64,7 @@ prepare() {
 explain_leftovers() {
   printf '\nStopped. What was made so far is still there, and may cost a little.
   to go on:         %s %s
-  to remove it all: %s %s destroy\n' "$script" "$account" "$script" "$account" >&2
+  to remove it all: %s %s destroy\n' "$script" "$quoted_account" "$script" "$quoted_account" >&2
 }
 
 install() {
@@ -97,12 +102,12 @@ apply_once() {
 Run az logout, then az login with your second factor, and type the same command again."
   ! grep -qE 'RequestDisallowedByAzure|constraints/gcp.resourceLocations' "$work/errors" ||
     stop "The region $region does not accept $account (it is closed to new customers, or a policy excludes it).
-Remove the trial, then start it in another region: $script $account REGION"
+Remove the trial, then start it in another region: $script $quoted_account REGION"
   ! grep -qiE 'free ?trial' "$work/errors" ||
     stop "A free trial account cannot run the functions. Upgrade it to pay-as-you-go, and type the same command again."
   ! grep -q 'RedundancyConfigurationNotAvailableInRegion' "$work/errors" ||
     stop "The region $region has no availability zones, which the storage needs.
-Remove the trial, then start it in another region: $script $account REGION"
+Remove the trial, then start it in another region: $script $quoted_account REGION"
   return 1
 }
 
@@ -178,7 +183,7 @@ run_study() {
   step "verify the models" verify
   step "write the study's page" fedbucket report --parent "$parent" --out "$work/report.html"
   say "Done. The study's page is $work/report.html
-  to remove it all: $script $account destroy"
+  to remove it all: $script $quoted_account destroy"
 }
 
 destroy() {

@@ -1,5 +1,6 @@
 """`deploy/try-it.sh` and `deploy/try-it-azure.sh`, without an account: what they call and say, in what order."""
 
+import shlex
 import sys
 from pathlib import Path
 
@@ -212,3 +213,9 @@ def test_domain_restricted_sharing_is_named_and_not_retried(call, error, tmp_pat
     assert done.returncode == 1
     assert "iam.allowedPolicyMemberDomains" in done.stderr
     assert "sleep 30" not in trial.calls
+
+
+def test_the_commands_after_a_failure_quote_a_subscriptions_name(tmp_path):
+    done = Trial(tmp_path, "try-it-azure.sh", "St Mary's subscription").run(FAILS="fedbucket verify")
+    command = done.stderr.partition("to remove it all:")[2].splitlines()[0]
+    assert shlex.split(command) == ["deploy/try-it-azure.sh", "St Mary's subscription", "destroy"]
