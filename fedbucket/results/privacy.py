@@ -18,7 +18,7 @@ NO_COLLUSION = Notice(
 )
 _SITE_FIGURES = "Site effects make each site's size, outcome rate and input means visible"
 _TO_HOLDERS = "Every holder of the model learns each site's rate, also under secure aggregation."
-_DECLINE = "To decline, use --no-site-effects."
+_DECLINE = "To decline, create the study with --no-site-effects."
 NOISED_SITE_DISCLOSURE = Notice("noised-site-effects", f"{_SITE_FIGURES}, with noise.", _TO_HOLDERS, _DECLINE)
 EXACT_SITE_DISCLOSURE = Notice("site-effects", f"{_SITE_FIGURES}, without noise.", _TO_HOLDERS, _DECLINE)
 _NOT_RECORDED = "not recorded: assume that there was none"

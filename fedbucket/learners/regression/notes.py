@@ -25,7 +25,7 @@ SITE_DISCLOSURE = Notice(
     "Each site gets its own intercept.",
     "This reveals each site's size, outcome rate and input means, even under secure aggregation. Every holder of the "
     "model learns each site's rate.",
-    "To decline, use --no-site-effects.",
+    "To decline, create the study with --no-site-effects.",
 )
 _OVERDISPERSED = 1.2  # dispersion from which standard errors are a tenth too small
 
