@@ -99,6 +99,8 @@ def _describe_end(local: "LocalCloud", run: EmulatedRun, summary: dict[str, Any]
         if settings.guarantee is not None:
             yield SCRATCH_LEDGERS
         yield f"  Model    {_format_path(run.model)}"
+        if "best" in summary:
+            yield f"  Best     {_format_path(run.best_model)}, after round {summary['best']['round']}"
         yield f"  Report   {_format_path(run.report)}"
     else:
         yield results_in_words(run, summary)

@@ -27,7 +27,7 @@ from fedbucket.exchange.stores.urls import EMULATED_BUCKET
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.local.pool import Pool
 from fedbucket.local.progress import Progress
-from fedbucket.local.results import read_ledgers, write_report, write_results
+from fedbucket.local.results import read_ledgers, save_best_model, write_report, write_results
 from fedbucket.report.bucket import read_bucket
 from fedbucket.runs.folder import FederationFolder
 
@@ -118,6 +118,7 @@ class LocalCloud:
         summary, lines = read_bucket(open_store(self.parent_bucket), federation.settings.name)  # the copy has no times
         final = keys.Model(federation.settings.name, summary["rounds"])
         run.model.write_bytes(run.parent.read(str(final), limit=ANY_SIZE))
+        summary |= save_best_model(run, federation.settings.name)
         summary |= emulated | {"privacy": summary["privacy"] | read_ledgers(federation, run)}
         run.rounds.write_text("".join(json.dumps(line) + "\n" for line in lines), encoding="utf-8")
         run.summary.write_text(json.dumps(summary, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")

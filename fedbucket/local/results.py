@@ -92,9 +92,7 @@ def write_results(
         summary |= store_notices([*own_notices, *read_notices(summary)])
     if ending.learned and "evaluation" in summary:
         summary |= store_notices([*read_notices(summary), *pool.call("calibration_notices", finished.round)])
-    if (best := find(run.parent, str(keys.Best(settings.name)), Best)) is not None:
-        run.best_model.write_bytes(run.parent.read(best.model, limit=ANY_SIZE))
-        summary["best"] = best.model_dump(include={"round", "metric", "value"}) | {"file": run.best_model.name}
+    summary |= save_best_model(run, settings.name)
     if summary.get("evaluation", {}).get("withheld") and (curves := measure_curves(federation, run)):
         summary["exact_curves"] = curves.model_dump(mode="json")
     run.summary.write_text(json.dumps(summary, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
@@ -106,6 +104,15 @@ def write_results(
         run.report.unlink(missing_ok=True)
         log.warning("warning: %s was not written (%r). The results are in %s", run.report, error, run.summary)
     return summary
+
+
+def save_best_model(run: RunFolder, federation: str) -> dict[str, Any]:
+    """Write best.safetensors if early stopping has named a best model, and return its field of summary.json."""
+    best = find(run.parent, str(keys.Best(federation)), Best)
+    if best is None:
+        return {}
+    run.best_model.write_bytes(run.parent.read(best.model, limit=ANY_SIZE))
+    return {"best": best.model_dump(include={"round", "metric", "value"}) | {"file": run.best_model.name}}
 
 
 def write_report(run: RunFolder) -> None:

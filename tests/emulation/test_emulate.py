@@ -7,7 +7,9 @@ import sys
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
+import fedbucket
 from fedbucket.deployment.sites import open_site
 from fedbucket.emulators import azure_tools
 from fedbucket.emulators.hosts.ports import free_port
@@ -18,7 +20,7 @@ from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.stores import open_store
 from fedbucket.learners.site import SiteAccess
 from fedbucket.runs.folder import read_folder
-from tests.connection.federation import create, must
+from tests.connection.federation import create, must, shifted
 from tests.support.checkout import ROOT
 from tests.support.emulating import Emulating
 from tests.support.member_folders import run
@@ -49,6 +51,25 @@ def test_a_rejection_has_its_line_and_an_early_stop_keeps_the_uploads(tmp_path, 
         assert "only when it ends" in " ".join(run("status", tmp_path / "runs/loop").stderr.split())
         assert emulator.stop(signal.SIGTERM) == 130
     assert "north rejected" in must("status", tmp_path / "runs/loop")
+
+
+@pytest.mark.lengthy
+def test_early_stopping_of_scripts_saves_the_best_model(tmp_path, monkeypatch):
+    create(tmp_path, "--share-metrics", "--rounds", 5)
+    settings = tmp_path / "loop/federation.toml"
+    settings.write_text(settings.read_text() + "\n[stop]\npatience = 1\n")
+    with Emulating([*EMULATE, settings], tmp_path, os.environ) as emulator:
+        emulator.wait_for("model 0 written")
+        monkeypatch.setenv("STORAGE_EMULATOR_HOST", emulator.output.partition("_HOST=")[2].split()[0])
+        sites = [fedbucket.connect(file, quiet=True) for file in tmp_path.glob("runs/loop/clients/*.toml")]
+        for accuracy in (0.5, 0.9, 0.6):
+            for site in sites:
+                round_ = next(site.rounds(PATIENCE))
+                round_.submit(shifted(round_.weights, 1), metrics={"accuracy": accuracy})
+        emulator.wait_for("The run is saved")
+        assert emulator.stop(signal.SIGTERM) == 0
+    assert "best.safetensors, after round 1" in emulator.output
+    assert load_file(tmp_path / "runs/loop/best.safetensors")["scale"] == 2
 
 
 @pytest.mark.lengthy
