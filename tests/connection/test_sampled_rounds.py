@@ -35,6 +35,14 @@ def test_step_sums_a_fresh_sample_over_its_expected_size(tmp_path, call):
     assert len(set(is_sampled.sum(axis=1))) > 1
 
 
+def test_warning_counts_unusable_examples_out_of_the_sample(tmp_path, caplog):
+    inputs, targets = draw_rows(300)
+    inputs[100:] = np.nan
+    compute_step(start(tmp_path, *SAMPLED), "train", (inputs, targets))
+    sampled = re.findall(r"of (\d+) examples count as 0", caplog.text)[-1]
+    assert int(sampled) == pytest.approx(75, abs=40)
+
+
 def test_masked_total_has_the_calibrated_noise(tmp_path):
     def use_fedavg(text):
         return re.sub(r"\[strategy\].*\n(.+\n)+", "", text)

@@ -138,7 +138,7 @@ class ClippedGradients:
         trained = self._list_trained()
         sums = {name: torch.zeros(p.shape, dtype=torch.float64, device=p.device) for name, p in trained.items()}
         non_finite = self.add_to(sums, inputs, targets, slots, saves)
-        warn_of_zeros(non_finite, len(inputs))
+        warn_of_zeros(non_finite, int((slots != HOLE).sum()))
         return ClippedSum(sums, non_finite)
 
     def add_to(

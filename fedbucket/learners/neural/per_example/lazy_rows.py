@@ -163,7 +163,7 @@ class LazyClippedGradients:
         """Return the sum over the rows that have a slot."""
         total, sums = allocate_sums(self._model)
         non_finite = self.add_to(total, sums, rows, slots, len(slots), saves)
-        warn_of_zeros(non_finite, len(rows), self.error)
+        warn_of_zeros(non_finite, int((slots != HOLE).sum()), self.error)
         return ClippedSum(sums, non_finite)
 
     def add_to(
