@@ -1,6 +1,8 @@
 """The PyTorch side of a connection. PyTorch is imported only when a script passes a module."""
 
+import inspect
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.client.assignment import Assignment
@@ -60,13 +62,14 @@ class ModuleTrainer:
         return self._model
 
 
-def load_module(module: Any, content: bytes) -> None:
-    """Load a global model into a PyTorch module. See `GlobalModel.load_into`."""
-    if not hasattr(module, "named_modules"):
+def load_module(module: Any, content: bytes) -> Any:
+    """Load a global model into a PyTorch module, and return the module. See `GlobalModel.load_into`."""
+    is_builder = inspect.isroutine(module) or isinstance(module, type | partial)
+    if not is_builder and not hasattr(module, "named_modules"):
         raise TaskError(f"load_into(): expected a torch.nn.Module, got {type(module).__name__}: use weights_like()")
-    from fedbucket.learners.neural.weights import load_into
+    from fedbucket.learners.neural.script_model import load_global_model
 
-    load_into(module, content)
+    return load_global_model(module, content)
 
 
 def describe_module(model: Any, settings: FederationSettings) -> "InitialModel":

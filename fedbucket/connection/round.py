@@ -33,12 +33,12 @@ class Round(GlobalModel):
         self.connection.trainer.has_exposed_weights = True
         return super().weights
 
-    def load_into(self, module: Any) -> None:
-        """Load the global model into a PyTorch module, for example to evaluate it."""
+    def load_into(self, module: Any) -> Any:
+        """Load the global model into a PyTorch module, for example to evaluate it, and return the module."""
         if self.connection.settings.protects_examples and hasattr(module, "named_modules"):
             self.connection.trainer.keep_first(module)
         self.connection.trainer.has_exposed_weights = True
-        super().load_into(module)
+        return super().load_into(module)
 
     def train(
         self,

@@ -54,13 +54,16 @@ class GlobalModel:
         """
         return fill_tree(template, self.weights)
 
-    def load_into(self, module: Any) -> None:
-        """Load it into a PyTorch module. That keeps its frozen base, and gets the study's kind of normalisation.
+    def load_into(self, module: Any) -> Any:
+        """Load it into a PyTorch module, and return that. It keeps its frozen base, and gets the study's normalisation.
+
+        Args:
+            module: a module, or a function that builds one. A Keras model needs the function.
 
         Example:
             client.final_model().load_into(model)
         """
-        load_module(module, self.content)
+        return load_module(module, self.content)
 
     def state_dict(self) -> dict[str, Any]:
         """Return a new copy of its PyTorch tensors, on the CPU, for `load_state_dict`."""

@@ -14,7 +14,7 @@ from fedbucket.exchange.settings.external import INITIAL_WEIGHTS
 from fedbucket.exchange.statement import SCRIPT_DUTIES
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.tasks.normalisation import count_treatments, describe_treatments
-from fedbucket.learners.tasks.tensor_roles import list_untrained, list_variances
+from fedbucket.learners.tasks.tensor_roles import list_untrained, list_variances, map_tied_names
 from fedbucket.report.study_notices import list_study_notices
 from fedbucket.wording import count, some
 
@@ -35,7 +35,9 @@ def list_script_fields(
     fields = {"Sites": f"{some(settings.roster, 6)}, weighted {'equally' if is_equal else 'by their examples'}"}
     if settings.secure_aggregation is not None:
         fields["Quorum"] = _describe_quorum(settings, quorum_option)
-    size = count(layout.count_floating(weights), "weight")
+    tied = map_tied_names(settings, weights)
+    distinct = {name: array for name, array in weights.items() if name not in tied}
+    size = count(layout.count_floating(distinct), "weight")
     fields["Model"] = f"{size}; every party will see {folder / INITIAL_WEIGHTS}"
     untrained = list_untrained(settings, weights)
     if settings.protects_examples and untrained:

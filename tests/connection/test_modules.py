@@ -3,6 +3,7 @@
 import copy
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from torch import nn
@@ -10,7 +11,7 @@ from torch import nn
 import fedbucket
 from fedbucket.exchange.errors import FedbucketError, TaskError
 from tests.connection.federation import EXAMPLES, Federation, create, poll
-from tests.connection.linear import PROTECTED, start
+from tests.connection.linear import PROTECTED, compute_step, start
 
 pytestmark = pytest.mark.lengthy
 
@@ -102,6 +103,51 @@ def test_training_leaves_the_module_and_the_generator_alone(tmp_path):
         assert round_.train(model, draw_rows(300))
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
     assert torch.equal(torch.get_rng_state(), state)
+
+
+def test_keras_model_loads_through_its_function(tmp_path, monkeypatch):
+    monkeypatch.setenv("KERAS_BACKEND", "torch")
+    monkeypatch.setenv("KERAS_HOME", str(tmp_path))
+    import keras
+
+    def build_keras():
+        return keras.Sequential([keras.Input((4,)), keras.layers.Dropout(0.1), keras.layers.Dense(4)])
+
+    fedbucket.new_from_model(tmp_path / "loop", build_keras, EXAMPLES, rounds=2)
+    federation = Federation(tmp_path)
+    federation.answer_round(lambda client, round_: round_.train(build_keras, draw_rows(8)))
+    round_ = poll(federation.connect())
+    with pytest.raises(TaskError, match="pass the function"):
+        round_.load_into(build_keras())
+    model = round_.load_into(build_keras)
+    bias = next(array for name, array in federation.model(1).items() if name.endswith("bias"))
+    np.testing.assert_array_equal(model.layers[-1].bias.value.detach(), bias)
+
+
+def test_summary_counts_a_tied_weight_once(tmp_path, capsys):
+    fedbucket.new_from_model(tmp_path / "loop", build("tied"), EXAMPLES)
+    assert "Model 24 weights;" in " ".join(capsys.readouterr().err.split())
+
+
+def test_data_frames_give_the_step_of_their_arrays(tmp_path):
+    federation = start(tmp_path)
+    frame = pd.DataFrame({"age": [0.5, -1], "smokes": [True, False], "visits": [3, 1], "y": [1.5, 2]}, index=[7, 3])
+    frames = frame[["age", "smokes", "visits"]], frame[["y"]]
+    arrays = tuple(part.to_numpy(np.float32) for part in frames)
+    np.testing.assert_allclose(
+        compute_step(federation, "train", frames), compute_step(federation, "train", arrays), 1e-5
+    )
+
+
+def test_data_frame_needs_numbers_and_a_column_of_targets(tmp_path):
+    model = build("plain")
+    round_ = poll(start(tmp_path, initial=model.state_dict()).connect())
+    inputs = pd.DataFrame(np.eye(4))
+    with pytest.raises(TaskError, match="got one DataFrame"):
+        round_.train(model, inputs)
+    with pytest.raises(TaskError, match="of numbers"):
+        round_.train(model, (inputs, pd.Series(list("abab"))))
+    assert round_.train(model, (inputs, inputs[0] > 0))
 
 
 PREVIOUS_INPUT = [0.0]

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch.nn import Module
 from torch.utils.data import TensorDataset
@@ -25,7 +26,7 @@ from fedbucket.learners.neural.keras_models import has_keras_layers
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
 from fedbucket.learners.neural.preflight import check_task
 from fedbucket.learners.neural.task import Task, task_of
-from fedbucket.learners.neural.weights import tied
+from fedbucket.learners.neural.weights import load_into, tied
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +57,23 @@ def build_initial_model(model: Any, settings: FederationSettings) -> InitialMode
     floating = {tensor.name for tensor in layout.layout_of(content).floating}
     trained_ties = {name: first_name for name, first_name in tied(module).items() if name in trained}
     return InitialModel(content, sorted(floating - trained), trained_ties)
+
+
+def load_global_model(model: Any, content: bytes) -> Module:
+    """Return a module with a global model's weights: `model` itself, or a new one from the function `model`."""
+    if not isinstance(model, Module):
+        task = _build_task({"model": _make_builder(model), "data": lambda *_: None}, "load_into()")
+        with keep_generators():
+            module = task.model(0)
+    elif has_keras_layers(model) and not layout.load(content).keys() <= model.state_dict().keys():
+        raise TaskError(
+            "load_into(): this Keras model has other weight names than the global model. Keras numbers the layers of "
+            "each new model, so pass the function that builds it: model = global_model.load_into(build_model)"
+        )
+    else:
+        module = model
+    load_into(module, content)
+    return module
 
 
 class ScriptModel:
@@ -121,10 +139,15 @@ def _build_task(functions: dict[str, Any], name: str) -> Task:
 
 
 def _to_dataset(dataset: Any) -> Any:
-    if isinstance(dataset, tuple) and dataset and all(getattr(part, "ndim", 0) for part in dataset):
+    if hasattr(dataset, "to_numpy"):
+        raise TaskError(
+            "round.train(): expected a tuple (inputs, targets), such as (frame[columns], frame[target]), got one "
+            f"{type(dataset).__name__}. Nothing was charged or sent"
+        )
+    if isinstance(dataset, tuple) and dataset and all(getattr(part, "shape", ()) for part in dataset):
         if len({len(part) for part in dataset}) > 1:
             raise TaskError("round.train(): expected inputs and targets of one length. Nothing was charged or sent")
-        dataset = TensorDataset(*map(torch.as_tensor, dataset))
+        dataset = TensorDataset(*map(_to_tensor, dataset))
     if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
         raise TaskError(
             f"round.train(): expected a Dataset with a length, got {type(dataset).__name__}. fedbucket makes the "
@@ -133,6 +156,21 @@ def _to_dataset(dataset: Any) -> Any:
     if not len(dataset):
         raise TaskError("round.train(): the data set has no examples. Nothing was charged or sent")
     return dataset
+
+
+def _to_tensor(part: Any) -> torch.Tensor:
+    """Return an array as it is typed. A data frame, or one column of floats, gets PyTorch's default precision."""
+    try:
+        if not hasattr(part, "to_numpy"):
+            return torch.as_tensor(part)
+        values = part.to_numpy()
+        if values.ndim == 1 and values.dtype.kind in "biu":
+            return torch.from_numpy(values.astype(np.int64))
+        return torch.from_numpy(values.astype(np.float64, order="C")).to(torch.get_default_dtype())
+    except (TypeError, ValueError) as error:
+        raise TaskError(
+            f"round.train(): expected inputs and targets of numbers ({error}). Nothing was charged or sent"
+        ) from error
 
 
 def _make_builder(model: Any, *, reinitialise: bool = False) -> Callable[[], Any]:
