@@ -37,6 +37,7 @@ def player(mechanism: Mechanism, client: str, parent: Store, learn: Learn, norma
         inbox=None,
         state=state,
         learn=learn,
+        has_external_weights=mechanism.settings.is_external,
         normals=normals,
         time_limit=0,
         pace=Pace(lambda: 0.0),

@@ -77,9 +77,16 @@ def _is_federation(path: Path) -> bool:
     return "id" not in content and not content.keys().isdisjoint({"rounds", "round", "client"})
 
 
+def _refuse_script_study(settings: FederationSettings) -> None:
+    if settings.is_external:
+        problem = 'has trainer = "external": only your own code can check its data and model'
+        raise SettingsError(settings.name, [f"{problem}. Try your script with `fedbucket emulate`"])
+
+
 def _check_federation(path: Path, fix: bool) -> tuple[dict[str, Any], list[str]]:
     """Return the findings of every client on the roster. One client's error does not hide the others'."""
     settings = read_federation(path)
+    _refuse_script_study(settings)
     if not (path.resolve().parent / "clients").is_dir():
         advice = "expected the clients' files in clients/ beside it. To check your own: fedbucket check client.toml"
         raise SettingsError(str(path), [f"{advice} --study {path}"])
@@ -104,10 +111,7 @@ def _check_client(
 ) -> tuple[dict[str, Any], list[str]]:
     own = read_client(client)
     settings = find_agreed_settings(client, own, federation)
-    if settings.is_external:
-        raise SettingsError(
-            settings.name, ['has trainer = "external": only your own code can check its data and model']
-        )
+    _refuse_script_study(settings)
     own = select_named_table(own, table) if table else select_table(own, settings)
     with private_scratch(choose_download_scratch(own)) as cache:
         if settings.table is not None:

@@ -80,7 +80,8 @@ def command(
                 publish_members(store, find_consortium(store, name), members)
         click.echo(f"{out}\n\nSend this file to every member. Each one runs:")
         functions = " --cloud gcp|azure --project ID --region NAME --apply" if cloud else ""
-        click.echo(f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE --budget EPSILON{functions}")
+        examples = " --examples N" if invitation.table is None else ""  # only a schema lets `join` count them
+        click.echo(f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE{examples} --budget EPSILON{functions}")
 
 
 def _deploy(root: Root, name: str, deployment: CloudOptions, finishing: str) -> dict[str, Any] | None:

@@ -16,6 +16,7 @@ from fedbucket.exchange.errors import ConsentRefused, NotFound, SettingsError, U
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import FederationSettings, read_client
 from fedbucket.exchange.settings.external import EXTERNAL
+from fedbucket.exchange.settings.reading import read_toml
 from fedbucket.exchange.stores import Store, exists
 from fedbucket.wording import some
 
@@ -25,6 +26,11 @@ class Participant:
 
     def __init__(self, path: Path) -> None:
         self._source, folder = str(path), path.resolve().parent
+        if {"trainer", "client"} <= read_toml(path).keys():
+            problem = (
+                "is the study's federation.toml: expected one site's settings file, as `emulate` or `join` writes it"
+            )
+            raise SettingsError(self._source, [problem])
         settings = read_client(path)
         self.client = deployed(settings, folder, folder, self._source, is_function=False, environment=os.environ)
         self._member = member_of(self.client, folder, self._source) if settings.consortium else None

@@ -82,11 +82,16 @@ def describe_protocol(run: Run, settings: FederationSettings | None, summary: Ma
     if run.finished not in (None, "rounds"):
         yield f"The study {ending(run)[0].lower()}{ending(run)[1:]}."
     shared = "sums" if settings is not None and settings.uses_sums else "model updates"
+    if not run.shares_metrics_openly:
+        shared = f"only {shared}"
     masked = ", by secure aggregation" if run.privacy.get("secure_aggregation") else ""
     if run.bucket_only:
-        yield f"Each site kept its records and shared only {shared}{masked}."
+        yield f"Each site kept its records and shared {shared}{masked}."
     else:
-        yield f"The federation ran on one machine, where each site contributed only {shared}{masked}."
+        yield f"The federation ran on one machine, where each site contributed {shared}{masked}."
+    if run.shares_metrics_openly:
+        outside = ", outside the privacy guarantee" if run.private else ""
+        yield f"The sites also shared their own metrics of each round without noise{outside}."
     if run.version:
         yield f"The results were computed with fedbucket {run.version}."
 
