@@ -21,7 +21,7 @@ from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.weights import layout
 from fedbucket.files import replacing
 from fedbucket.learners.tasks.tensor_roles import find_shared_memory, map_tied_names
-from fedbucket.learners.tasks.weight_file import WeightFile
+from fedbucket.learners.tasks.weight_file import LazyTensors
 from fedbucket.wording import some
 
 log = logging.getLogger(__name__)
@@ -104,7 +104,7 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
     refuse_finished_weights(settings)
     before = {name: array for name, array in layout.load(assignment.model).items() if array.dtype.kind == "f"}
     tied = map_tied_names(settings, before)
-    if isinstance(tensors, WeightFile):
+    if isinstance(tensors, LazyTensors):
         tensors = _read_expected(tensors, before, tied)
     after = _fill_tied_names(_select_floating(tensors, before), tied)
     if settings.guarantee is not None:
@@ -122,7 +122,7 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
     return Learned(difference, tied=tied)
 
 
-def _read_expected(file: WeightFile, expected: Arrays, tied: Mapping[str, str]) -> Arrays:
+def _read_expected(file: LazyTensors, expected: Arrays, tied: Mapping[str, str]) -> Arrays:
     """Return the global model's tensors from a file, once its headers fit. A small archive can expand to any size."""
     outline = _select_floating(file.outline, expected)
     _require_same_tensors(_fill_tied_names(outline, tied), expected)

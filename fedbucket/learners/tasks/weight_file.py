@@ -26,7 +26,7 @@ _WIDEST = 8  # bytes of a number
 _HEADER_BYTES = 2**14  # of an array in an archive; NumPy accepts 10,000
 
 
-class WeightFile(Mapping[str, NDArray[Any]]):
+class LazyTensors(Mapping[str, NDArray[Any]]):
     """Tensors by name, each of which is read only when it is looked up.
 
     Attributes:
@@ -113,10 +113,10 @@ class WeightFile(Mapping[str, NDArray[Any]]):
 
 
 @contextmanager
-def open_weight_file(path: Path) -> Iterator[WeightFile]:
+def open_weight_file(path: Path) -> Iterator[LazyTensors]:
     """Yield the tensors in a file or a pipe; raises InvalidTensorFile."""
     with path.open("rb") as file:
-        yield WeightFile(file if file.seekable() else BytesIO(file.read()))
+        yield LazyTensors(file if file.seekable() else BytesIO(file.read()))
 
 
 def _outline(shape: tuple[int, ...], dtype: DTypeLike) -> NDArray[Any]:
