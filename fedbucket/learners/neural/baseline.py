@@ -13,6 +13,7 @@ from fedbucket.exchange.errors import TrainingPaused
 from fedbucket.exchange.settings import DpSgdPrivacy, FedAdaptive, FederationSettings, TrainSettings
 from fedbucket.learners.neural.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.frozen_weights import frozen
+from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import derive_seed, fit
 
@@ -61,6 +62,7 @@ def as_federated(settings: FederationSettings, clients: list[str]) -> TrainSetti
     return settings.train.model_copy(update={"batch_size": sample or settings.train.batch_size})
 
 
+@restores_loss
 def train_to_convergence(
     task: Task,
     datasets: list[Dataset[Any]],

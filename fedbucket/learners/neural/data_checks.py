@@ -14,6 +14,7 @@ from torch.utils.data import Dataset
 
 from fedbucket.exchange.errors import TaskError
 from fedbucket.learners.neural.collation import load_batches, tensors_of_task
+from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.structures import call_model, to_device
 from fedbucket.learners.neural.task import Task
 
@@ -43,6 +44,7 @@ def missing_rows(folder: Path, source: str) -> str | None:
     return f"no rows in {path}: it has only a header" if len(lines) == 1 and path.suffix in _TABLES else None
 
 
+@restores_loss
 def misfit(task: Task, module: Module, dataset: Dataset[Any], device: str, failed: bool = False) -> str | None:
     """Return what of data() does not fit model() or the default loss; None if the first examples pass.
 

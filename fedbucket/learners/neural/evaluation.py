@@ -12,6 +12,7 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.records import Metrics
 from fedbucket.learners.neural.classes import IGNORED, predicts_next_token, tally_rows
 from fedbucket.learners.neural.collation import Batch, collate_examples, load_batches
+from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.structures import (
     call_model,
     count_rows,
@@ -128,6 +129,7 @@ def metrics_of_tally(rows: Tensor) -> Metrics:
     return {"accuracy": (right / counted).item()} | ({"loss": (loss[0] / counted).item()} if loss else {})
 
 
+@restores_loss
 def mean_loss(task: Task, module: Module, dataset: Dataset[Any], device: str) -> float:
     """Return the task's loss, averaged over the batches of `dataset` by their rows; raises TaskError."""
     total = sum(

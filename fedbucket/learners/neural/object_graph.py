@@ -19,10 +19,13 @@ MISSING = object()  # the value of an attribute that is not set
 _SHARED = (type, ModuleType, FunctionType, Enum, logging.Logger)  # they belong to the program, not to one object
 
 
-def walk_objects(root: Any) -> Iterator[Any]:
+def walk_objects(root: Any, skip: Callable[[Any], bool] = lambda _: False) -> Iterator[Any]:
     """Yield `root` and all that it reaches through containers and attributes, but not through classes or functions.
 
     A mutable object is yielded once, and a plain value wherever it occurs.
+
+    Args:
+        skip: whether an object is neither yielded nor entered.
     """
     seen: dict[int, Any] = {}
     waiting = [root]
@@ -30,7 +33,7 @@ def walk_objects(root: Any) -> Iterator[Any]:
         value = waiting.pop()
         if type(value) in PLAIN_TYPES:
             yield value
-        elif id(value) not in seen and not isinstance(value, _SHARED):
+        elif id(value) not in seen and not isinstance(value, _SHARED) and not skip(value):
             seen[id(value)] = value
             yield value
             waiting += _list_parts(value)

@@ -23,6 +23,7 @@ from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.neural.collation import compute_loss, load_batches
 from fedbucket.learners.neural.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.evaluation import mean_loss
+from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.torch_internals import is_batch_norm
 from fedbucket.learners.neural.weights import arrays_of, load_into
@@ -39,6 +40,7 @@ _FIRST_MOVE = 1e-2  # DoG's first step, as a share of the weights' norm
 _AVERAGING = 8  # DoG's polynomial-decay average of the iterates
 
 
+@restores_loss
 def personalize_module(
     task: Task,
     module: Module,

@@ -28,6 +28,7 @@ from fedbucket.learners.neural.collation import (
 )
 from fedbucket.learners.neural.frozen_weights import frozen, watch_frozen
 from fedbucket.learners.neural.keras_models import list_keras_notes
+from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.model_building import build_trial_model
 from fedbucket.learners.neural.object_graph import has_only_tensors
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
@@ -59,6 +60,7 @@ _MISMATCH = re.compile(r"same dtype|scalar type|Input type|cannot be multiplied|
 _NOT_FINITE = "look for NaN in the data, an index beyond its embedding, or BCELoss on numbers outside 0 to 1"
 
 
+@restores_loss
 def check_task(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> list[str]:
     """Return notes on a task, or raise TaskError. Of `dataset`, only the shapes of a row are used."""
     check_order(task, dataset, settings, device)
@@ -83,6 +85,7 @@ def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings,
         raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
 
 
+@restores_loss
 def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, client: ClientSettings) -> list[str]:
     """Return notes on a sample of the real rows, or raise TaskError if private training would learn nothing of them."""
     if settings.guarantee is None:

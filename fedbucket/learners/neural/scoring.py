@@ -15,6 +15,7 @@ from fedbucket.exchange.records import Metrics
 from fedbucket.learners.neural.classes import IGNORED
 from fedbucket.learners.neural.collation import load_batches
 from fedbucket.learners.neural.evaluation import Tally, metrics_of_tally, predictions, run_batches, tally_split
+from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.structures import count_rows, join_rows, map_tensors, select_rows
 from fedbucket.learners.neural.task import Task
 from fedbucket.results.scores import Answer, ConstantScores, Scores
@@ -36,6 +37,7 @@ def score_output(task: Task, dataset: Dataset[Any], output: Floats) -> Scores:
     return _scores(task, dataset, torch.from_numpy(output), _join_targets(task, dataset))
 
 
+@restores_loss
 def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: Dataset[Any]) -> ConstantScores:
     """Return what the best constant answer reaches on `dataset`.
 

@@ -16,6 +16,7 @@ import gc
 from collections.abc import Callable, Mapping, Sequence, Sized
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
@@ -159,10 +160,14 @@ class Task:
         """Whether the task brings a loss of its own."""
         return hasattr(self.module, "loss")
 
-    def loss(self, output: Any, target: Any) -> torch.Tensor:
-        """Return the mean loss of a batch, a scalar."""
+    @property
+    def loss(self) -> Loss:
+        """loss(output, target), the mean of a batch. It holds the task's own loss, where `ModelState` finds it."""
+        return partial(self._call_loss, getattr(self.module, "loss", default_loss))
+
+    def _call_loss(self, function: Loss, output: Any, target: Any) -> torch.Tensor:
         with self.blamed("loss()" if self.has_own_loss else _DEFAULT_LOSS):
-            loss = cast(Loss, getattr(self.module, "loss", default_loss))(output, target)
+            loss = function(output, target)
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             raise TaskError(f"{self.path}: loss() returned {_form(loss)}, expected one number: the mean of the batch")
         return loss

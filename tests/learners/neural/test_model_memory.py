@@ -1,4 +1,4 @@
-"""Whatever a model remembers, one row keeps its bound: on every path, with every data set and mechanism."""
+"""Whatever a model or its loss remembers, one row keeps its bound: on every path, with every data set and mechanism."""
 
 from functools import partial
 
@@ -8,11 +8,14 @@ import torch
 from torch import nn
 from torch.utils.data import Subset, TensorDataset, default_collate
 
+import fedbucket
 from fedbucket.learners.neural.correct_count import count_correct
+from fedbucket.learners.neural.per_example.model_state import ModelState
 from fedbucket.learners.neural.per_example.path_choice import copy_trained
 from fedbucket.learners.neural.private_steps import DpSgd, dp_sgd, one_step
 from fedbucket.learners.neural.private_training import private_rows
-from tests.learners.neural.tasks import make_task
+from tests.connection.federation import EXAMPLES, Federation, poll
+from tests.learners.neural.tasks import make_task, separable, study, train_rounds, trainer
 
 pytestmark = pytest.mark.lengthy
 
@@ -48,6 +51,37 @@ class Remembering(nn.Module):
         return self.layer(centred)
 
 
+class RememberingLoss:
+    """Centres a score by its running mean after a warm-up."""
+
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+        self.mean = torch.zeros(())
+
+    def forward(self, output, _):
+        score = output[:, 0].mean()
+        loss = (score - self.mean) ** 2
+        self.calls += 1
+        if self.calls > WARM_UP:
+            self.mean = 0.9 * self.mean + 0.1 * score.detach()
+        return loss
+
+    __call__ = forward
+
+
+class RememberingLossModule(RememberingLoss, nn.Module):
+    __call__ = nn.Module.__call__
+
+
+class CountingLoss(nn.CrossEntropyLoss):
+    calls = 0
+
+    def forward(self, output, target):
+        self.calls += 1
+        return super().forward(output, target)
+
+
 MEMORIES = {
     "running mean": lambda model, x: setattr(model, "mean", 0.9 * model.mean + 0.1 * x),
     "buffer": lambda model, x: setattr(model, "buffer", model.buffer + x),
@@ -62,7 +96,7 @@ DATA_SETS = {
 }
 
 
-def make_data(kind, rows=ROWS, canary=CANARY):
+def make_data(kind, rows=ROWS, canary=CANARY, **own_functions):
     """Return a task and a data set in which only the canary has a gradient."""
     inputs = torch.zeros(rows, 1)
     inputs[canary] = 1000
@@ -70,7 +104,7 @@ def make_data(kind, rows=ROWS, canary=CANARY):
     functions = {"model": nn.Identity, "data": lambda *_: dataset, "loss": lambda output, _: output[:, 0].sum()}
     if kind == "collated":
         functions["collate"] = default_collate
-    return make_task(**functions), dataset
+    return make_task(**functions | own_functions), dataset
 
 
 def take_one_step(*arguments, own):
@@ -107,3 +141,55 @@ def test_one_row_changes_no_other_answer_of_a_noised_accuracy(memory, path, data
     task, dataset = make_data(data_set, rows=448, canary=300)
     model = Remembering(MEMORIES[memory], path)
     assert count_correct(task, model, dataset, "cpu", np.arange(448)) == 448
+
+
+@pytest.mark.parametrize("train", [take_one_step, take_dp_sgd_steps])
+@pytest.mark.parametrize("data_set", DATA_SETS)
+@pytest.mark.parametrize("path", ["tapped", "untapped", "general"])
+@pytest.mark.parametrize("kind", [RememberingLoss, RememberingLossModule])
+def test_a_loss_remembers_no_row(kind, path, data_set, train):
+    model = Remembering(lambda *_: None, path)
+    own = copy_trained(model)
+    loss = kind()
+    task, dataset = make_data(data_set, loss=loss)
+
+    moved = train(model, task.loss, *private_rows(task, dataset, "cpu", 16), own=own)
+
+    assert moved["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
+    assert loss.calls == 0
+    assert loss.mean == 0
+    assert all(own.verdicts.values()) == (path != "general")
+
+
+def make_linear_task(loss):
+    rows = TensorDataset(*separable())
+    return make_task(model=lambda: nn.Linear(4, 2), data=lambda _, split: rows if split == "train" else None, loss=loss)
+
+
+def test_the_checks_leave_no_real_row_in_a_loss():
+    loss = CountingLoss()
+    settings = study("example")
+    trainer(make_linear_task(loss), settings).look(settings)
+    assert loss.calls == 0
+
+
+def test_a_loss_keeps_its_state_without_privacy():
+    loss = CountingLoss()
+    train_rounds(make_linear_task(loss), study("none"))
+    assert loss.calls > 0
+
+
+def test_a_scripts_loss_is_restored_without_the_connection_that_it_holds(tmp_path):
+    model = nn.Linear(4, 2)
+    fedbucket.new_from_model(tmp_path / "loop", model, EXAMPLES, rounds=2)
+    federation = Federation(tmp_path)
+    loss = CountingLoss()
+    loss.connection = federation.connect()
+
+    assert poll(loss.connection).train(model, separable(300), loss.forward)
+    assert loss.calls == 0
+    assert federation.count_charges() == 1
+
+    with ModelState(model, loss=loss).isolate():
+        loss.connection.trainer.has_exposed_weights = "changed"
+    assert loss.connection.trainer.has_exposed_weights == "changed"

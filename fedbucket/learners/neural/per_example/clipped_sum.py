@@ -211,7 +211,7 @@ class ClippedGradients:
         return torch.stack(squares).sum(dim=0).sqrt()
 
     def _record_state(self) -> ModelState:
-        return ModelState(self._model, self._load_base)
+        return ModelState(self._model, self._load_base, self._loss)
 
     def _list_trained(self) -> dict[str, Tensor]:
         return {name: weight for name, weight in self._model.named_parameters() if weight.requires_grad}

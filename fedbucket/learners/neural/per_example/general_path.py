@@ -58,7 +58,7 @@ class GeneralPath:
         """The state that every pass starts from."""
         hold_threads()
         self.model.zero_grad()
-        return ModelState(self.model, self._load_base)
+        return ModelState(self.model, self._load_base, self.loss)
 
     @cached_property
     def _gradient(self) -> tuple[Tensor, dict[str, Tensor]]:
@@ -66,7 +66,7 @@ class GeneralPath:
 
     @property
     def has_own_generators(self) -> bool:
-        """Whether the model holds a random number generator."""
+        """Whether the model or the loss holds a random number generator."""
         return bool(self.state.generators)
 
     @contextmanager

@@ -1,4 +1,4 @@
-"""Undoes what an example leaves in a model: in attributes, containers, hooks, weights and buffers.
+"""Undoes what an example leaves in a model and its loss: in attributes, containers, hooks, weights and buffers.
 
 Globals, class attributes, closures and the state of compiled code are out of reach.
 """
@@ -13,6 +13,8 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.lazy import LazyModuleMixin
+from torch.utils.data import DataLoader, Dataset
 
 from fedbucket.learners.neural.generators import GENERATORS
 from fedbucket.learners.neural.object_graph import MISSING, PLAIN_TYPES, list_slots, walk_objects
@@ -31,14 +33,14 @@ class ModelState:
 
     Args:
         load_base: called only if a large frozen weight was overwritten. Without it, one copy of them is kept.
+        loss: restored too, if it is a module, a callable object, a bound method or a partial function.
 
     Attributes:
-        generators: the random number generators that the model holds. The caller seeds them.
+        generators: the random number generators that the model and the loss hold. The caller seeds them.
     """
 
-    def __init__(self, model: nn.Module, load_base: LoadBase | None = None) -> None:
-        roots = [model, *model.parameters(), *model.buffers()]  # TorchScript keeps its tensors outside Python
-        objects = [each for each in walk_objects(roots) if type(each) not in PLAIN_TYPES]
+    def __init__(self, model: nn.Module, load_base: LoadBase | None = None, loss: object = None) -> None:
+        objects = _list_objects(model, loss)
         large = {name: each for name, each in model.named_parameters() if _is_large_and_frozen(each)}
         watched = set(map(id, large.values()))
         tensors = [each for each in objects if isinstance(each, Tensor) and not each.is_meta]
@@ -48,7 +50,7 @@ class ModelState:
         self._base = _WatchedBase(large, load_base)
         self._arrays = [(each, each.copy()) for each in objects if _is_writable_array(each)]
         slots = [(each, name) for each in objects for name in list_slots(each.__class__)]
-        slots += [(layer, "__class__") for layer in model.modules()]  # a parametrisation replaces it
+        slots += [(layer, "__class__") for layer in objects if isinstance(layer, nn.Module)]  # parametrising sets it
         self._slots = [(owner, name, getattr(owner, name, MISSING)) for owner, name in slots]
 
     @contextmanager
@@ -144,6 +146,28 @@ class _WatchedBase:
     def _read_mark(self, name: str) -> object:
         weight = self._weights[name]
         return count_writes(weight), weight.take(self._places[name]).tolist()
+
+
+def _list_objects(model: nn.Module, loss: object) -> list[Any]:
+    """Return each object that a model or its loss holds, once."""
+    roots = [model, *model.parameters(), *model.buffers()]  # TorchScript keeps its tensors outside Python
+    objects = list(walk_objects(roots))
+    for part in walk_objects(loss, skip=_is_outside_loss):
+        objects.append(part)
+        if isinstance(part, torch.jit.ScriptModule):
+            objects += [*part.parameters(), *part.buffers()]
+    by_identity = {id(each): each for each in objects if type(each) not in PLAIN_TYPES}
+    return list(by_identity.values())
+
+
+def _is_outside_loss(value: Any) -> bool:
+    """Return whether an object that a loss reaches must not be restored.
+
+    The loss may be a method of a user's trainer, which also holds the data and the connection with its ledger.
+    """
+    if isinstance(value, nn.Module):
+        return isinstance(value, LazyModuleMixin)  # its initialisation cannot be undone
+    return isinstance(value, Dataset | DataLoader) or str(type(value).__module__).startswith("fedbucket.")
 
 
 def _spread_places(tensor: Tensor) -> Tensor:

@@ -1,0 +1,26 @@
+"""Keeps the rows of checks, scores and baselines out of a loss that is an object.
+
+Each of these builds its own model, but all share the task's loss with private training.
+"""
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+from torch.nn import Module
+
+from fedbucket.learners.neural.per_example.model_state import ModelState
+from fedbucket.learners.neural.task import Task
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+def restores_loss(function: Function) -> Function:
+    """Decorate a function whose first argument is a task, so that it leaves the task's loss as it was."""
+
+    @wraps(function)
+    def restoring(task: Task, *arguments: Any, **options: Any) -> Any:
+        with ModelState(Module(), loss=task.loss).isolate():
+            return function(task, *arguments, **options)
+
+    return cast(Function, restoring)
