@@ -73,6 +73,9 @@ def _arrange_for_own_rows(run: Run, name: str, by_site: Table) -> tuple[list[Exh
         return [means, by_site, *test_tables, *curves], []
     if run.results.keys() == {name}:  # the table of means has that row
         test_tables = [table for table in test_tables if table.name != "test-set"]
+    split = _describe_split(run)
+    if split:  # a caveat about the sites must not be folded away with the means
+        by_site = replace(by_site, notes=(split, *by_site.notes))
     return [*curves, by_site], [means, *test_tables]
 
 

@@ -124,7 +124,18 @@ def test_of_an_error_less_is_better() -> None:
     values, gains = (row for row in rows if row.startswith("MAE "))
     assert values.startswith("MAE 1.62 1.94 1.58")
     assert gains.startswith("MAE +0.32 (0.26 to 0.38) −0.04 (−0.10 to 0.02)")
-    assert rows[0].endswith("Mean")
+    assert next(row for row in rows if row.startswith("Measure ")).endswith("Mean")
+
+
+def test_the_learning_curve_comes_before_every_table() -> None:
+    shown = page(regression())
+    assert shown.text.index(" by round") < shown.text.index(" at each site")
+    assert shown.rows[0][0] == "Site"
+
+
+@every_run
+def test_no_page_shows_backticks(run: Any) -> None:
+    assert "`" not in page_of(run).text
 
 
 def test_the_majority_class_stands_wherever_an_accuracy_does() -> None:
