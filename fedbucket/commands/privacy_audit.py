@@ -97,6 +97,8 @@ def _audit_table(found: "Audited", trials: int) -> str:
     bounds = [f"ε ≥ {bound.epsilon:.4f} by {way} runs in each world" for bound, way in tried if bound]
     lines += [f"{'' if number else '  audited':<9}  {bound}" for number, bound in enumerate(bounds)]
     lines.append(f"           with {found.confidence:.2%} confidence")
+    if found.found is None and found.if_masks_fail is not None:
+        lines.append("           one site was tested with all of the noise; sharing it among the sites was not tested")
     if found.largest_move is not None:
         lines.append(f"           one {found.unit} moved the sum by at most {found.largest_move:.4f} of its bound")
     return "\n".join(lines)

@@ -105,7 +105,7 @@ def test_the_manual_gives_the_noise_that_new_computes(tmp_path, sites):
             tmp_path / name, ExternalRequest(tmp_path / "initial.npz", examples, 8, masked)
         )
         figures.append(str(describe_site_noise(settings, 10_000)).partition("about ")[2].split()[0])
-    assert f"| {sites} | {' | '.join(figures)} |" in (ROOT / "docs/how-to/own-training-loop.md").read_text()
+    assert f"| {sites} | {' | '.join(figures)} |" in (ROOT / "docs/how-to/finished-weights.md").read_text()
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,13 @@ def test_audit_runs_whatever_tensors_the_study_names(tmp_path):
     assert audit["epsilon_audited"] <= audit["epsilon_claimed"]
 
 
+@pytest.mark.lengthy
+def test_audit_of_sampled_rounds_says_what_it_did_not_test(tmp_path):
+    create(tmp_path, "--epsilon", 4, "--protect", "example", "--sampling-probability", 0.25)
+    output = must("privacy", "audit", tmp_path / "loop/federation.toml", "--trials", 100)
+    assert "sharing it among the sites was not tested" in output
+
+
 def test_invitation_without_a_schema_asks_for_the_examples(tmp_path):
     create(tmp_path)
     options = ("--parent", (tmp_path / "bucket").as_uri(), "--name", "wages", "--out", tmp_path / "invitation.json")
