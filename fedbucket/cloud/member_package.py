@@ -106,8 +106,16 @@ def build_package(
             libraries = install_libraries(folder / "libraries", pins, announce, declared, has_torch=variant != "tables")
     (folder / "dist").mkdir(parents=True, exist_ok=True)
     with staging_folder(folder / "dist") as unchecked:
-        options = {"tables": variant == "tables", "encoders": variant == "encoders", "is_idle": has_job}
-        *_, client = package(cloud, unchecked, tasks, libraries, imported, **options)
+        *_, client = package(
+            cloud,
+            unchecked,
+            tasks,
+            libraries,
+            imported,
+            tables=variant == "tables",
+            encoders=variant == "encoders",
+            is_idle=has_job,
+        )
         excess = describe_excess(client) if cloud == "azure" else None
         if excess is not None:
             raise SettingsError(str(folder), [f"{excess}. Nothing was applied"])
