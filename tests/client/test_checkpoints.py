@@ -231,6 +231,35 @@ def test_a_sum_goes_on_in_the_slots_that_it_was_begun_in(tmp_path: Path):
         assert pieces[name] == pytest.approx(tensor, rel=1e-5, abs=1e-12)
 
 
+def sampled_case(folder):
+    case, _ = case_of(folder, "one step")
+    sampling = {"sampling_probability": 0.5}
+    case.settings = federation_settings(privacy=EXAMPLE | sampling)
+    case.uniforms = np.random.default_rng(9).random
+    return case
+
+
+def test_a_sampled_round_resumes_with_its_first_sample(tmp_path):
+    whole = layout.load(sampled_case(tmp_path).in_one_go())
+    pieces, invocations = sampled_case(tmp_path).in_pieces(1)
+    assert invocations > 2
+    for name, tensor in whole.items():
+        assert layout.load(pieces)[name] == pytest.approx(tensor, rel=1e-5, abs=1e-12)
+
+
+def test_a_sampled_round_starts_again_on_other_rows(tmp_path):
+    case = sampled_case(tmp_path)
+    with pytest.raises(TrainingPaused):
+        case.learn(case.saves(Pace(Steps(), stop_after=2)))
+    with np.load(tmp_path / "own.npz") as arrays:
+        reversed_rows = {name: rows[::-1] for name, rows in arrays.items()}
+    np.savez(tmp_path / "own.npz", **reversed_rows)
+    case.uniforms = np.random.default_rng(1).random
+    resumed = packed(case.learn(case.saves(Pace(Steps()))))
+    case.uniforms = np.random.default_rng(1).random
+    assert resumed == case.in_one_go()
+
+
 @every_loop
 def test_training_that_dies_goes_on_from_what_was_saved(tmp_path: Path, name: str):
     case, steps = case_of(tmp_path, name)
