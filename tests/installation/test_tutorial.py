@@ -47,4 +47,7 @@ def test_the_tutorial_prints_what_it_shows(installed, cloud, tmp_path, tmp_path_
     own = {"PATH": f"{installed.environment / 'bin'}{os.pathsep}{os.environ['PATH']}", "XDG_CACHE_HOME": cache}
     with Reader(tmp_path, inherited | own, cloud) as reader:
         reader.follow()
+    accuracies = re.findall(r"test accuracy: (\d\.\d\d)", reader.output)
+    assert len(accuracies) == 3
+    assert float(accuracies[0]) > 0.84
     assert {page.parent.name for page in tmp_path.glob("runs/*/report.html")} == {"digits", "demo", "plain"}

@@ -33,6 +33,7 @@ class Reader(ExitStack):
     def __init__(self, folder, environment, cloud):
         super().__init__()
         self.folder, self.environment, self.cloud, self.sourced = folder, environment, cloud, ":"
+        self.output = ""
 
     def follow(self):
         page = (ROOT / "docs/tutorial/the-loop-by-hand.md").read_text()
@@ -64,6 +65,7 @@ class Reader(ExitStack):
             done = subprocess.run(
                 script, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=PATIENCE
             )
+            self.output += done.stdout
             assert done.returncode == 0, f"{command}\n{done.stdout}"
             assert "Traceback" not in done.stdout, done.stdout
             assert list_missing(shown, done.stdout) == [], f"{list_missing(shown, done.stdout)} not in\n{done.stdout}"
