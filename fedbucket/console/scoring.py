@@ -179,7 +179,7 @@ def _render_case(name: str, model: TableModel, case: dict[str, str], source: Sou
     predictions, check = _score(model, source, [])
     ((block, _),) = read_blocks_to_score(source, model.table, [])
     row = parse_block(model.table.features, block)
-    outputs = model.predictor.outputs(row)[0].tolist()
+    outputs = model.order_outputs(model.predictor.outputs(row))[0].tolist()
     result = present_case(model, _read_names(name), case, outputs, model.explain_row(row))
     encoded = b64encode(predictions.encode()).decode()
     return _render_forms(name, model, result=result, warnings=check.list_notes(), encoded=encoded)

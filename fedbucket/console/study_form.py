@@ -340,7 +340,7 @@ def _move_target(table: dict[str, Any], target: str) -> None:
     """Make another column the target, so that the earlier one is kept or dropped like any other."""
     columns: Mapping[str, Any] = table["columns"]
     if target != table["target"]:
-        for name in TARGET_SETTINGS:
+        for name in ("event_first", *TARGET_SETTINGS):
             table.pop(name, None)
     table["target"] = target
     table["task"] = "classification" if columns[target]["kind"] == "category" else "regression"

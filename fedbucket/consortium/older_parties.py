@@ -10,6 +10,7 @@ from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.liveness import Liveness
 from fedbucket.exchange.notices import Notice
 from fedbucket.exchange.settings import FederationSettings, validate
+from fedbucket.exchange.settings.models import SUM_MODELS
 from fedbucket.exchange.settings.regression import WITHHOLDING_VERSION, choose_version
 from fedbucket.exchange.settings.releases import parse_version, required_version
 from fedbucket.exchange.versions import is_older
@@ -37,11 +38,20 @@ def _fail_on_aliased_terms(content: dict[str, Any]) -> None:
         section["version"] = choose_version(section.get("family"), content["privacy"]["mechanism"] != "none")
 
 
+def _use_last_output_as_event(content: dict[str, Any]) -> None:
+    table = content.get("table") or {}
+    if table.get("model") not in SUM_MODELS or table.get("validation"):
+        return  # initial weights and a validated model depend on the order of the levels
+    if table.pop("event_first", False):
+        table["columns"][table["target"]].get("levels", []).reverse()
+
+
 OPTIONAL: Sequence[OptionalFeature] = (
     OptionalFeature("pairwise interactions", ("table.pairs",)),
     OptionalFeature("the effect per site", ("table.site_effects",)),
     OptionalFeature("the floor of 0 for predictions", ("table.never_negative",)),
     OptionalFeature("the solver that converges with many classes", ("table.solver",)),
+    OptionalFeature("the choice of the rarer class as the event", ("table.event_first",), _use_last_output_as_event),
     OptionalFeature(
         "the recovery from terms that are inseparable from site",
         ("table.glm.version", "table.survival.version"),

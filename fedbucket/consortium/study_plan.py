@@ -323,6 +323,8 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
         is_outdated = "table.target" in request.changes and name != "solver"
         if (is_outdated or not is_read) and f"table.{name}" not in request.changes:
             table.pop(name, None)
+    if "table.target" in request.changes and "table.event_first" not in request.changes:
+        table.pop("event_first", None)
     # Members of 0.2.0 cannot read the setting. A study that needs 0.3.0 anyway keeps it for the counts derived from it.
     is_useful = model is not None and (MODELS[model].is_descriptive or table.get("holdout") == "secret")
     if "table.outcome_required" not in request.changes and ("table.target" in request.changes or not is_useful):

@@ -171,6 +171,8 @@ def _outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfoProt
         if model.table.never_negative and not model.table.is_regression:
             scores = graph.op("Where", graph.op("Less", scores, 0.0), 0.0, scores)
         return [output("prediction", graph.op("Squeeze", scores, [1]), TensorProto.DOUBLE)]
+    if model.table.reverses_outputs:
+        scores = graph.op("Gather", scores, [1, 0], axis=1)
     labels = graph.op("Gather", model.classes, graph.op("ArgMax", scores, axis=1, keepdims=0))
     return [
         output("prediction", labels, TensorProto.STRING),

@@ -80,7 +80,7 @@ class TableModel:
     @property
     def classes(self) -> tuple[str, ...]:
         """The class names, in the order of the columns of `predict_proba`; empty for a regression or survival."""
-        return self.table.classes
+        return self.table.output_classes
 
     @property
     def outcome_class(self) -> str | None:
@@ -241,7 +241,11 @@ class TableModel:
         """Return the probabilities, shape (n, classes), or values, shape (n, 1), of rows of text, and check them."""
         parsed = parse_block(self.table.features, block)
         check.add(block, parsed)
-        return self.predictor.outputs(parsed)
+        return self.order_outputs(self.predictor.outputs(parsed))
+
+    def order_outputs(self, outputs: Floats) -> Floats:
+        """Return the predictor's outputs with the last axis in the order of `classes`."""
+        return outputs[..., ::-1] if self.table.reverses_outputs else outputs
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
         """Return the predictions for the outputs of `score_block`."""

@@ -44,6 +44,7 @@ def _format_settings(table: Table) -> Iterator[str]:
     comments["site_effects"] = "     # an intercept per site, which shows each site's size and outcome rate"
     comments["link"] = '            # effects are factors; with "identity" they add up'
     comments["never_negative"] = "   # no prediction is below 0"
+    comments["event_first"] = "      # predictions list the event, which is the target's last level, first"
     if not table.uses_sums:
         comments["model"] = '          # or "mlp", with a hidden layer'
     for name, value in table.model_dump(mode="json").items():

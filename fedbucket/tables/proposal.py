@@ -132,6 +132,7 @@ def propose(
     _order_levels(sites, {name: column for name, column in content["columns"].items() if name not in codes}, target)
     event = _find_unnamed_event(sites, target, target_column.get("levels", ()), classes) if is_prediction else None
     if event is not None:
+        content["event_first"] = event == content["columns"][target]["levels"][0]
         content["columns"][target]["levels"] = put_last(target_column["levels"], event)
     rare = sorted(classes.words.keys() - target_column["levels"]) if is_class else ()
     doubtful = _list_doubts(sites, counts, content["columns"])

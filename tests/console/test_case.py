@@ -49,6 +49,11 @@ def test_an_additive_models_risk_stands_beside_the_prevalence_and_is_no_class(fo
     assert "prediction no" not in smoker
 
 
+def test_the_risk_is_that_of_the_event_wherever_predictions_list_it(folders):
+    smoker, _ = score(folders, "reversed", TABLE | {"event_first": True})
+    assert read_risk(smoker) == pytest.approx((40, 8.5), abs=4.5)
+
+
 def test_trees_give_a_risk_and_the_average_without_contributions(folders):
     smoker, _ = score(folders, "trees", TABLE | {"model": "trees", "method": 2})
     assert read_risk(smoker)[1] == pytest.approx(8.5, abs=2)

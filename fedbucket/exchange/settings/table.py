@@ -64,6 +64,8 @@ class Table(ModelSections):
     """The time or size to which predictions are proportional under the log link. Its logarithm is an offset."""
     never_negative: bool = Field(False, exclude_if=lambda never_negative: not never_negative)
     """Whether a prediction model gives 0 instead of a negative number. A GLM does not read it."""
+    event_first: bool = Field(False, exclude_if=lambda event_first: not event_first)
+    """Whether predictions list two classes in the reverse order of their levels. The fit does not read it."""
     solver: Literal[1, 2] = Field(1, exclude_if=lambda solver: solver == 1)
     """How the private additive model fits three classes or more. Solver 1 can diverge, and is kept for started
     studies."""
@@ -214,6 +216,16 @@ class Table(ModelSections):
         """The levels of the target; empty for a regression."""
         target = self.columns[self.target]
         return target.levels if isinstance(target, Category) else ()
+
+    @property
+    def output_classes(self) -> tuple[str, ...]:
+        """The classes in the order in which users get their probabilities."""
+        return self.classes[::-1] if self.reverses_outputs else self.classes
+
+    @property
+    def reverses_outputs(self) -> bool:
+        """Whether `event_first` applies."""
+        return self.event_first and len(self.classes) == 2
 
     @property
     def read_columns(self) -> list[str]:

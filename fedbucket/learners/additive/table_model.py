@@ -114,7 +114,7 @@ class AdditiveTableModel(TableModel):
             return (float(self.predictor.intercept[0]),)  # every column's mean effect is about 0
         rows = self.predictor.mass[terms_of(self.table)[-1].nodes][:-1]
         is_counted = rows.min() < rows.max()  # after a void round, all classes still have the same prior count
-        return tuple((rows / rows.sum()).tolist()) if is_counted else None
+        return tuple(self.order_outputs(rows / rows.sum()).tolist()) if is_counted else None
 
     def explain_row(self, row: Parsed) -> Explanation:
         model = self.predictor

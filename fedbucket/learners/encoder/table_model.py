@@ -65,7 +65,7 @@ class EncoderTableModel(TableModel):
         reasons = find_unreadable(encoder, unscored, self.image_folder)
         check.add(block, {encoder.column: cells})
         check.add_unscored([f"{cell[:200]!r}, which {reasons.get(cell, 'has no embedding')}" for cell in unscored])
-        return outputs
+        return self.order_outputs(outputs)
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
         return np.where(np.isnan(outputs[:, 0]), "", super().decide(outputs))

@@ -92,7 +92,7 @@ def retarget(schema: Table, model: str, target: str, kept: set[str]) -> dict[str
     if schema.model == "statistics":
         _remove_missing_levels(content["columns"])
     if target != schema.target:
-        for name in ("outcome_required", *TARGET_SETTINGS):
+        for name in ("outcome_required", "event_first", *TARGET_SETTINGS):
             content.pop(name, None)
     return content | {
         "target": target,
@@ -120,4 +120,4 @@ def with_event(table: Table, level: str | None) -> Table:
         raise RequestError("target", "expected {!r} or {!r} as the event, got {!r}".format(*table.classes, level))
     changes = {"levels": tuple(put_last(table.classes, event)), "reference": None}
     target = table.columns[table.target].model_copy(update=changes)
-    return table.model_copy(update={"columns": table.columns | {table.target: target}})
+    return table.model_copy(update={"columns": table.columns | {table.target: target}, "event_first": False})

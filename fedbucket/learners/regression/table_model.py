@@ -57,7 +57,7 @@ class RegressionTableModel(TableModel):
 
     @property
     def classes(self) -> tuple[str, ...]:
-        return () if self.table.survival else self.table.classes
+        return () if self.table.survival else self.table.output_classes
 
     @property
     def prediction_name(self) -> str:

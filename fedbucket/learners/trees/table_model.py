@@ -54,7 +54,8 @@ class TreesTableModel(TableModel):
         intercept = self.state["model.intercept"]  # the logits of the classes' counts; 0 if none were counted
         if not self.classes or not intercept.any():
             return None
-        return tuple(class_probabilities(intercept[None, :])[0].tolist())
+        shares = class_probabilities(intercept[None, :])[0]
+        return tuple(self.order_outputs(shares).tolist())
 
     @property
     def importances(self) -> dict[str, float]:

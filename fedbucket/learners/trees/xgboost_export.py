@@ -25,6 +25,8 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
     """
     table, outputs, inputs = model.table, len(model.forest.intercept), model.table.features
     centre, scale = (0.0, 1.0) if table.classes else (model.centre, model.scale)
+    if table.reverses_outputs:
+        scale = -1.0  # the log-odds of the other class
     trees = [_constant_tree(centre + scale * value) for value in model.forest.intercept.tolist()]
     for tree in list_trees(model):
         trees += [_convert(tree, (scale * tree.values[:, output]).tolist(), state) for output in range(outputs)]
@@ -39,7 +41,7 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
         "trees": trees,
     }
     learner = {
-        "attributes": {**attributes, "levels": json.dumps(levels), "classes": json.dumps(table.classes)},
+        "attributes": {**attributes, "levels": json.dumps(levels), "classes": json.dumps(table.output_classes)},
         "feature_names": [name.translate(_FORBIDDEN) for name in inputs],
         "feature_types": ["c" if name in levels else "float" for name in inputs],
         "gradient_booster": {"name": "gbtree", "model": booster},

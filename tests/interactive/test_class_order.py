@@ -1,0 +1,54 @@
+"""A rare class becomes the event without moving the columns of probabilities."""
+
+import json
+from types import SimpleNamespace
+
+import numpy as np
+import onnxruntime
+import pandas as pd
+import pytest
+
+import fedbucket
+from fedbucket.consortium.older_parties import suit_older_parties
+from fedbucket.exchange.liveness import Liveness
+from fedbucket.models.onnx_export import to_onnx
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+RATES = np.random.default_rng(0).uniform(0, 10, 600)
+LOANS = pd.DataFrame({"rate": RATES, "loan": np.where(RATES > 8, "bad", "good")})
+CASES = {"rate": np.array([2.0, 9.5])}
+
+
+@pytest.mark.parametrize(
+    ("target", "order"), [("loan", ("bad", "good")), ("loan=good", ("bad", "good")), ("loan=bad", ("good", "bad"))]
+)
+def test_only_a_named_event_moves_the_columns(target, order):
+    assert fedbucket.new(LOANS, sites=2, target=target).settings.table.output_classes == order
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("kind", ["additive", "trees"])
+def test_every_output_lists_the_classes_by_name(kind):
+    study = fedbucket.new(LOANS, sites=2, target="loan", model=kind, privacy=False)
+    model = study.run(baselines=False, quiet=True).model()
+    assert model.outcome_class == "bad"
+    assert model.classes == ("bad", "good")
+    assert model.averages == pytest.approx((0.2, 0.8), abs=0.08)
+    probabilities = model.predict_proba(CASES)
+    assert probabilities[:, 1] == pytest.approx([1, 0], abs=0.2)
+    labels, exported = onnxruntime.InferenceSession(to_onnx(model)).run(None, CASES)
+    assert labels.tolist() == model.predict(CASES).tolist() == ["good", "bad"]
+    np.testing.assert_allclose(exported, probabilities, atol=1e-6)
+    if kind == "trees":
+        xgboost = pytest.importorskip("xgboost")
+        booster = xgboost.Booster(model_file=bytearray(model.to_xgboost()))
+        assert json.loads(booster.attr("classes")) == ["bad", "good"]
+        np.testing.assert_allclose(booster.inplace_predict(pd.DataFrame(CASES)), probabilities[:, 1], atol=1e-5)
+
+
+def test_an_older_party_changes_the_event_and_not_the_order():
+    settings = fedbucket.new(LOANS, sites=2, target="loan").settings
+    liveness = Liveness("0.5.0", SimpleNamespace(version="0.4.0"), {})
+    reduced, (notice,) = suit_older_parties(settings, liveness, ())
+    assert reduced.table.classes == reduced.table.output_classes == ("bad", "good")
+    assert "rarer class" in notice.line
