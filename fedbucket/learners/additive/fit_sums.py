@@ -155,17 +155,29 @@ class _Derivatives:
     bound: Floats
 
 
-def fit_sum(layout: FitLayout, design: Design, state: State, rows: Columns, table: Table, private: bool) -> Floats:
+def fit_sum(
+    layout: FitLayout,
+    design: Design,
+    state: State,
+    rows: Columns,
+    target: str,
+    private: bool,
+    *,
+    table: Table | None = None,
+) -> Floats:
     """Return the sum of a fitting round.
 
     The statistic is the loss without privacy. With privacy it is the sum of a regression's squared residuals, relative
     to the threshold at which they are clipped, by which the parent adapts that threshold. For several classes it is
     the capped log loss of the averaged weights.
+
+    Args:
+        table: the schema, which only the log link needs.
     """
-    scores, targets = design.scores(state["fit.weights"]), rows.values[table.target]
+    scores, targets = design.scores(state["fit.weights"]), rows.values[target]
     if np.issubdtype(targets.dtype, np.integer):
         found = _softmax_derivatives(scores, targets)
-    elif table.has_log_link:
+    elif table is not None and table.has_log_link:
         found = _tweedie_derivatives(scores + centre_offsets(table, rows, state), targets, state, private)
     else:
         found = _huber_derivatives(scores, targets, state)
@@ -181,7 +193,7 @@ def fit_sum(layout: FitLayout, design: Design, state: State, rows: Columns, tabl
     if np.issubdtype(targets.dtype, np.integer):
         curvatures = curvatures / found.bound[:, None]
     curvature = design.curvature(weights * np.minimum(curvatures * lengths / cap, 1.0) / lengths**2)
-    if table.classes and layout.statistic_weight:
+    if np.issubdtype(targets.dtype, np.integer) and layout.statistic_weight:
         losses = _softmax_derivatives(design.scores(state["fit.average"]), targets).loss
         statistics = np.minimum(losses / LARGEST_LOG_LOSS, 1.0)
     else:

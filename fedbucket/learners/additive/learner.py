@@ -140,7 +140,7 @@ class AdditiveLearner(SumLearner):
             sum_pairs = self._pairs.sums.screen if kind == SCREENING else self._pairs.sums.fit
             return sum_pairs(state, rows, design.positions, design.scores(state["fit.average"])[:, 0])
         layout, _ = self._newton.layout(round_ - self._first_fit)
-        return fit_sum(layout, design, state, rows, table, private=self.study.noise_sd > 0)
+        return fit_sum(layout, design, state, rows, table.target, private=self.study.noise_sd > 0, table=table)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Return the tensors that a round changes. After a void round, the next one works with what is known."""

@@ -36,7 +36,7 @@ class PairFit:
     def __init__(self, study: Study, terms: list[Term], sites: int, share: float) -> None:
         self._study, self._terms = study, terms
         self._steps, self._fitting_share = study.pair_rounds - SCREENING_ROUNDS, share * (1 - _SCREENING_SHARE)
-        self.sums = PairSums(terms, study.table, sites)
+        self.sums = PairSums(terms, study.table.target, sites, table=study.table)
         screening = SumRound(SCREENING, self.sums.screening_size, share * _SCREENING_SHARE / SCREENING_ROUNDS)
         fitting = SumRound(PAIRS, self.sums.fitting_size, self._fitting_share / self._steps)
         self.plan = (screening,) * SCREENING_ROUNDS + (fitting,) * self._steps

@@ -53,8 +53,9 @@ class PairSums:
         is_screened: shape (features, features): the products in a screening round's sum.
     """
 
-    def __init__(self, terms: list[Term], table: Table, sites: int) -> None:
-        self.terms, self._table, self._levels = terms, table, sites + 1
+    def __init__(self, terms: list[Term], target: str, sites: int, *, table: Table | None = None) -> None:
+        self.terms, self._target, self._levels = terms, target, sites + 1
+        self._table = table  # only the log link needs it
         self.pairs = count_pairs(len(terms))
         self.owners = np.repeat(np.arange(len(terms)), [count_features(term, SCREENED) for term in terms])
         self.is_screened = self.owners[:, None] < self.owners
@@ -83,7 +84,7 @@ class PairSums:
         candidates = np.triu(state["pairs.candidates"] > 0, 1)
         squares = _square_lengths(features)
         lengths = np.sqrt(1e-12 + (squares @ candidates * squares).sum(axis=1))
-        residuals, slopes = _differentiate(self._table, scores, rows, state, CLIPPING)
+        residuals, slopes = _differentiate(self._table, self._target, scores, rows, state, CLIPPING)
         dense = np.hstack(features)
         products = dense.T @ (dense * (rows.weights * residuals / lengths)[:, None])
         gradient = np.where(candidates[np.ix_(self.owners, self.owners)], products, 0.0)[self.is_screened]
@@ -103,8 +104,8 @@ class PairSums:
             scores += interpolate_table(positions[first], positions[second], matrices[first] @ own @ matrices[second].T)
 
         features = [at.interpolate(matrix) for at, matrix in zip(positions, matrices, strict=False)]
-        residuals, _ = _differentiate(self._table, scores, rows, state, CLIPPING)
-        unscaled, _ = _differentiate(self._table, scores, rows, state, 1.0)
+        residuals, _ = _differentiate(self._table, self._target, scores, rows, state, CLIPPING)
+        unscaled, _ = _differentiate(self._table, self._target, scores, rows, state, 1.0)
         residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / self.measure_lengths(state, _square_lengths(features))
         gradient = Parts(
             np.array([features[first].T @ (residuals[:, None] * features[second]) for first, second in pairs]),
@@ -125,15 +126,17 @@ def _square_lengths(features: list[Floats]) -> Floats:
     return np.column_stack([np.einsum("ij,ij->i", own, own) for own in features])
 
 
-def _differentiate(table: Table, scores: Floats, rows: Columns, state: State, clipping: float) -> tuple[Floats, Floats]:
+def _differentiate(
+    table: Table | None, target: str, scores: Floats, rows: Columns, state: State, clipping: float
+) -> tuple[Floats, Floats]:
     """Return each row's residual, from −1 to 1, and its slope relative to the steepest, from 0 to 1."""
-    targets = rows.values[table.target]
+    targets = rows.values[target]
     if np.issubdtype(targets.dtype, np.integer):
         risks = class_probabilities(scores[:, None])[:, 1]
         largest = np.maximum(risks, 1 - risks)  # does not depend on the class, so risks stay calibrated
         return ((targets == 1) - risks) / largest, 2 * (1 - largest)
     threshold = clipping * np.clip(state["fit.threshold"][0], 1e-6, LARGEST_RESIDUAL)
-    if table.has_log_link:
+    if table is not None and table.has_log_link:
         scores, amounts = scale_amounts(scores + centre_offsets(table, rows, state)[:, 0], targets, state)
         _, residuals, _ = measure_tweedie_loss(scores, amounts)
         errors = -residuals / threshold

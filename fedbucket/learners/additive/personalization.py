@@ -40,6 +40,7 @@ def personalize_additive(federated: AdditiveModel, own: OwnModels) -> tuple[Pers
         weights, intercept = _weigh_values(scores, targets)
     stack = Stack(federated, own.additive, own.boosting, weights, intercept)
     if table.has_log_link:
+        assert own.fitted is not None, "the log link needs the rows that fit_own_models keeps"
         shift = find_balancing_shift(stack.outputs(own.fitted.values), own.fitted.values[table.target])
         stack = replace(stack, intercept=intercept + shift)
     strength = " + ".join(f"{weight:.2f} × {part}" for weight, part in zip(weights, _PARTS, strict=True))

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -31,21 +31,18 @@ class OwnModels:
 
     Attributes:
         additive: None if the table is too wide for it.
-        fitted: the rows that they were fitted on.
+        rows: how many they were fitted on.
+        fitted: those rows, which only the log link needs.
         validated: the rows of the folds.
         scores: of those rows, shape (n, outputs), from each model when it was fitted without them.
     """
 
     additive: AdditiveModel | None
     boosting: BoostedTrees
-    fitted: Columns
+    rows: int
     validated: Columns
     scores: dict[LocalModel, Floats]
-
-    @property
-    def rows(self) -> int:
-        """How many rows they were fitted on."""
-        return len(self.fitted)
+    fitted: Columns | None = field(default=None, kw_only=True)
 
     @property
     def better_name(self) -> LocalModel:
@@ -96,7 +93,7 @@ def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool
         additive = fit_without_noise(schema, rows)
         parts = [fit_without_noise(schema, rows.take(fitted)).scores(rows.take(held).values) for fitted, held in folds]
         scores["additive"] = np.concatenate(parts)
-    return OwnModels(additive, boosting, rows, rows.take(np.concatenate(validated)), scores)
+    return OwnModels(additive, boosting, len(rows), rows.take(np.concatenate(validated)), scores, fitted=rows)
 
 
 def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], knows_site: bool) -> list[PooledAtSite]:
