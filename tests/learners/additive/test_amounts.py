@@ -11,6 +11,7 @@ from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up
 from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.learners.additive.baseline import fit_sites_without_noise
 from fedbucket.learners.additive.kind import AdditiveKind
+from fedbucket.learners.evaluation.presentation import _list_warnings
 from fedbucket.learners.evaluation.total_sums import RATIO, SHARE_ABOVE_CAP
 from fedbucket.learners.sums.learner import Study, Total
 from fedbucket.learners.sums.plans import learner_for
@@ -163,6 +164,7 @@ def test_an_extreme_tail_makes_the_ratio_an_upper_bound_with_a_warning():
     share = np.mean(rows.values["y"] > model.evaluation.capping.cap)
     assert model.evaluation.metrics[SHARE_ABOVE_CAP].value == pytest.approx(share, abs=0.004)
     assert "too low" in " ".join(model.warnings)
+    assert f"bound is {high:.2f}" in next(_list_warnings(model.evaluation)).line
 
 
 @pytest.mark.parametrize(
