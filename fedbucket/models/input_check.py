@@ -53,7 +53,7 @@ class InputCheck:
             else:
                 unused = np.flatnonzero(np.isnan(parsed[name]))
                 is_later = self._find_later(name, parsed[name])
-                self._counts[name, "later"] += self._count_outside(name, parsed[name][is_later])
+                self._counts[name, "later"] += self._count_later(name, parsed[name][is_later])
                 self._counts[name, "outside"] += self._count_outside(name, parsed[name][~is_later])
             if isinstance(cells, ParsedCells):
                 unknown = list(cells.raw.take(unused[~cells.missing[unused]]).texts())
@@ -110,6 +110,11 @@ class InputCheck:
         if _YEAR_NAME.search(name) and high > _FIRST_YEAR:
             return (values > high) & (values < _LAST_YEAR)
         return np.zeros(len(values), bool)
+
+    def _count_later(self, name: str, values: Floats) -> int:
+        """Count without the margin of a learned range, which over ten years would hide the next two months."""
+        _, high = self._ranges[name]
+        return int(np.count_nonzero(values > high + 0.5))  # the end is noised, and need not be a whole day or year
 
     def _count_outside(self, name: str, values: Floats) -> int:
         low, high = self._ranges[name]

@@ -1,5 +1,6 @@
 """Inclusion criteria, and the minimum number of rows in an exact sum."""
 
+from datetime import date
 from types import SimpleNamespace
 
 import numpy as np
@@ -110,6 +111,15 @@ def test_scoring_warns_of_rows_outside_the_criteria():
     check = InputCheck(table, {"age": (0, 99), "day": (0, 1e6)})
     check.add(block, parse_block(table.features, block))
     assert check.list_notes()[-1].startswith("2 of 3 rows do not meet")
+
+
+def test_scoring_warns_of_the_month_after_a_long_range():
+    table = table_of(INPUTS)
+    block = {"age": ["30"] * 2, "day": ["2019-12-31", "2020-01-15"], "ward": ["a"] * 2}
+    end = date(2019, 12, 31).toordinal() - 0.2
+    check = InputCheck(table, {"age": (0, 99), "day": (end - 3650, end)})
+    check.add(block, parse_block(table.features, block))
+    assert "1 of 2 values later" in " ".join(check.list_notes())
 
 
 def site(folder, min_rows, privacy, **table):
