@@ -10,6 +10,7 @@ from fedbucket.results.names import Names
 from fedbucket.results.rounding import format_spent
 from fedbucket.scaffold.trial import Trial
 from fedbucket.tables.proposal import FEWEST_PERSONS, Proposal
+from fedbucket.tables.value_counts import MAX_LEVELS
 from fedbucket.wording import count, make_id, short, some
 
 _SHOWN = 6  # names in a line, and reasons for leaving out columns
@@ -91,6 +92,9 @@ def _describe_unused_values(proposal: Proposal) -> Iterator[str]:
     if proposal.rare_levels:
         values, columns = count(sum(proposal.rare_levels.values()), "value"), [*map(repr, proposal.rare_levels)]
         yield f"{values} of {some(columns, _SHOWN)} that fewer than {FEWEST_PERSONS} persons have"
+    for name, surplus in proposal.surplus_levels.items():
+        if name in proposal.table.columns:
+            yield f"{count(surplus, 'value')} of {name!r} beyond its {MAX_LEVELS} most frequent ones"
     if proposal.rare:
         classes = some([*map(repr, proposal.rare)], _SHOWN)
         yield f"the rows with {classes} as {target!r}: so few persons could be recognised by it"

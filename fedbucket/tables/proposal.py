@@ -55,6 +55,7 @@ class Proposal:
         without_rows: the clients that have no usable row.
         notices: what else the files show about the study.
         codes: for each requested category of more than `MAX_LEVELS` values, its levels from the most frequent down.
+        surplus_levels: for each input, the number of frequent levels left out because it has more than `MAX_LEVELS`.
         is_count: whether a target of a few small integers was taken for a number.
         has_rare_event: whether the event was chosen for being the rarer class.
     """
@@ -69,6 +70,7 @@ class Proposal:
     without_rows: Sequence[str] = ()
     notices: Sequence[Notice] = ()
     codes: Mapping[str, Sequence[str]] = field(default_factory=dict, kw_only=True)
+    surplus_levels: Mapping[str, int] = field(default_factory=dict, kw_only=True)
     is_count: bool = field(default=False, kw_only=True)
     has_rare_event: bool = field(default=False, kw_only=True)
 
@@ -138,11 +140,8 @@ def propose(
     doubtful = _list_doubts(sites, counts, content["columns"])
     if seeks_person and person is None:
         doubtful |= describe_repeated_identifiers(sites, list(ignored))
-    levels = {
-        name: counts[name].words.keys() - column.get("levels", counts[name].words) for name, column in features.items()
-    }
+    rare_levels, surplus_levels = _count_unused_levels(features, counts)
     table = validate(Table, content | ({"person": person} if person else {}), str(files[0]))
-    rare_levels = {name: len(left_out) for name, left_out in levels.items() if left_out}
     return Proposal(
         table,
         ignored | sites.partial,
@@ -152,9 +151,28 @@ def propose(
         rare_levels,
         persons,
         codes=codes,
+        surplus_levels=surplus_levels,
         is_count=has_count,
         has_rare_event=event is not None,
     )
+
+
+def _count_unused_levels(
+    features: Mapping[str, dict[str, Any]], counts: Mapping[str, Seen]
+) -> tuple[dict[str, int], dict[str, int]]:
+    """Return `Proposal.rare_levels` and `Proposal.surplus_levels`."""
+    rare = {}
+    surplus = {}
+    for name, column in features.items():
+        if "levels" not in column:
+            continue
+        unused = counts[name].words.keys() - column["levels"]
+        frequent = unused.intersection(counts[name].common())
+        if frequent:
+            surplus[name] = len(frequent)
+        if unused != frequent:
+            rare[name] = len(unused - frequent)
+    return rare, surplus
 
 
 def _rank_codes(

@@ -110,6 +110,15 @@ def test_many_codes_are_used_only_on_request():
     assert "warning: 240 levels of 'diagnosis' are published" in notices
 
 
+def test_frequent_codes_beyond_the_limit_are_not_called_rare():
+    codes = np.repeat(CODES[:133], [30] * 130 + [5] * 3)
+    frame = pd.DataFrame({"diagnosis": codes, "y": np.arange(len(codes)) % 3 == 0})
+    summary = " ".join(str(fedbucket.new(frame, sites=2, target="y")).split())
+    assert "30 values of 'diagnosis' beyond" in summary
+    assert " 3 values of 'diagnosis' that fewer" in summary.replace("three", "3")
+    assert "categories=['diagnosis']" in summary
+
+
 def test_the_most_frequent_codes_fill_the_limit_in_the_order_of_their_names(monkeypatch):
     monkeypatch.setattr(defaults, "MAX_FEATURES", 124)
     codes = pd.Categorical(np.repeat(CODES, [20] * 130 + [21] * 60 + [22] * 60), CODES[::-1], ordered=True)

@@ -37,6 +37,9 @@ def warn_of_inputs(proposal: Proposal, sites: Sites, requested: Collection[str])
         elif reason.endswith(MANY_CODES):
             remedy = f"To use and publish its frequent ones, pass --category {shlex.quote(name)}."
             yield Notice("unused-codes", f"{name!r} may hold codes.", remedy=remedy)
+    for name in proposal.surplus_levels:
+        remedy = f"To use and publish them, pass --category {shlex.quote(name)}."
+        yield Notice("unused-codes", f"Some frequent codes of {name!r} are pooled.", remedy=remedy)
     for name, column in table.features.items():
         if name in proposal.codes and isinstance(column, Category):
             yield Notice(
