@@ -72,6 +72,7 @@ KEYS = [
     str(keys.LedgerEntry("data", 0)),
     str(keys.WithoutDp("data", "cardio.first")),
     str(keys.DisjointSets("data", "readmission")),
+    str(keys.SharedNoise("data", "5e" * 32)),
     "readmission",
     "readmission/public",
     f"readmission/updates/{CLIENT}",
@@ -216,7 +217,7 @@ def test_a_member_creates_its_own_heartbeats_with_the_permissions_for_its_update
 def test_an_approver_creates_ledger_entries_and_nothing_else_in_private_state(contract):
     conditions = contract["ledger_conditions"]
     for key in KEYS:
-        is_entry = isinstance(keys.parse(key), keys.LedgerEntry)
+        is_entry = isinstance(keys.parse(key), keys.LedgerEntry | keys.SharedNoise)  # a reservation writes both
         is_note = isinstance(keys.parse(key), keys.WithoutDp | keys.DisjointSets)  # IAM has no finer pattern
         assert iam_allows(conditions["gcs"], BUCKET, key) == (is_entry or is_note), key
         assert {abac_allows(conditions["abac"], action, CONTAINER, key) for action in (ADD, WRITE)} == {is_entry}, key

@@ -14,10 +14,10 @@ output "abac_conditions" {
 }
 
 output "ledger_conditions" {
-  description = "Conditions that limit a role to creating privacy ledger entries: `gcs` for `bucket`, and `abac`, which leaves reading unrestricted."
+  description = "Conditions that limit a role to creating privacy ledger entries and their notes on shared noise: `gcs` for `bucket`, and `abac`, which leaves reading unrestricted."
   value = {
     gcs  = "resource.name.startsWith(\"${local.objects}ledger/\") && resource.name.endsWith(\".json\")"
-    abac = "((${local.not_created}) OR (@Resource[${local.blobs}:path] StringLike 'ledger/*/??????.json'))"
+    abac = "((${local.not_created}) OR (@Resource[${local.blobs}:path] StringLike 'ledger/*/??????.json') OR (@Resource[${local.blobs}:path] StringLike 'ledger/*.notes/*.shared-noise.json'))"
   }
 }
 
