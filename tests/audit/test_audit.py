@@ -5,8 +5,9 @@ import pytest
 
 from fedbucket.audit import one_round as played
 from fedbucket.audit.one_round import Audited, audit_round
+from fedbucket.client.privacy import secret_slots
 from fedbucket.exchange.settings import FederationSettings
-from fedbucket.learners.neural import private_steps, private_training
+from fedbucket.learners.neural import private_steps
 from fedbucket.learners.neural.per_example.general_path import GeneralPath
 from tests.support.clipped import in_order
 from tests.support.private import MECHANISMS
@@ -33,7 +34,7 @@ def few_probes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.lengthy
 def test_with_slots_off_the_audit_refutes_the_claim(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(private_training, "random_slots", lambda rows, total, uniforms: in_order(rows, total))
+    monkeypatch.setattr(secret_slots, "random_slots", lambda rows, total, uniforms: in_order(rows, total))
     found = audited(one_round())
     assert found.found is not None
     assert found.found.epsilon <= found.claimed, "canaries take the sensitivity for granted"

@@ -107,12 +107,16 @@ def _halves(name: str, scores: NDArray[np.float64]) -> list[NDArray[np.float64]]
 
 
 def _best_threshold(scores_in: NDArray[np.float64], scores_out: NDArray[np.float64]) -> float:
-    candidates = np.quantile(np.concatenate([scores_in, scores_out]), np.linspace(0, 1, 1001), method="lower")
+    scores = np.concatenate([scores_in, scores_out])
+    candidates = np.quantile(scores, np.linspace(0, 1, 1001), method="lower")
     above_in = len(scores_in) - np.searchsorted(np.sort(scores_in), candidates, side="right")
     above_out = len(scores_out) - np.searchsorted(np.sort(scores_out), candidates, side="right")
     true_positive = _lower_bound(above_in, len(scores_in), _CHOOSING_TAIL)
     false_positive = _upper_bound(above_out, len(scores_out), _CHOOSING_TAIL)
-    return float(candidates[np.argmax(norm.ppf(true_positive) - norm.ppf(false_positive))])
+    best = float(candidates[np.argmax(norm.ppf(true_positive) - norm.ppf(false_positive))])
+    next_score = float(scores[scores > best].min(initial=math.inf))
+    middle = (best + next_score) / 2  # new scores would often cross a threshold at the edge of this gap
+    return middle if middle < next_score else best
 
 
 def _lower_bound(successes: NDArray[np.int64] | np.int64, trials: int, tail: float) -> NDArray[np.float64]:

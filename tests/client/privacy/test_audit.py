@@ -137,3 +137,10 @@ def test_bad_values_are_refused_by_their_names():
         audited_epsilon(np.zeros(4), np.zeros(4), DELTA, confidence=1.0)
     with pytest.raises(ValueError, match="trials"):
         audit(float, 0, DELTA)
+
+
+def test_the_threshold_lies_midway_between_separate_scores():
+    absent = np.linspace(0, 1, 40)  # the half that judges exceeds the half that chooses
+    result = audited_epsilon(absent + 10, absent, DELTA)
+    assert result.threshold == pytest.approx((absent[19] + 10) / 2)
+    assert result.false_positive_rate == pytest.approx(1 - 0.025 ** (1 / 20))  # the bound for no error in 20
