@@ -34,7 +34,7 @@ from tests.support.watched import Crash, CrashingStore
 
 PROBE = "0123456789ab"
 FIELDS = {"federation": "orchard", "client": "alder", "dataset": "data", "round": 0, "number": 0, "withdrawn": ""}
-FIELDS |= {"consortium": "grove", "study": "first", "name": "orchard", "table": "births"}
+FIELDS |= {"consortium": "grove", "study": "first", "name": "orchard", "table": "births", "settings_sha256": "5e" * 32}
 FOLDERS = sorted({kind.pattern.format(**FIELDS).rpartition("/")[0] + "/" for kind in get_args(keys.Key)} | {""})
 
 

@@ -8,7 +8,7 @@ from fedbucket.client.studies.approvals import find_approval
 from fedbucket.client.studies.private_keys import read_masking_key
 from fedbucket.commands import approve
 from fedbucket.exchange.documents import sha256
-from tests.support.member_folders import PRIVACY, MemberFolders, read_json, run, text
+from tests.support.member_folders import PRIVACY, WEIGHTS, MemberFolders, read_json, run, text
 
 BOTH = pytest.mark.parametrize("client", ["alder", "birch"])
 
@@ -108,7 +108,7 @@ def test_another_unit_gets_one_separate_ledger_whose_grant_is_reused(grove):
 
 def test_a_custom_task_must_be_in_the_deployed_function(grove):
     code = b"import only_in_the_function\n"  # so the preflight cannot run here
-    grove.start(terms={"task_sha256": sha256(code)}, table=None, model=b"weights")
+    grove.start(terms={"task_sha256": sha256(code)}, table=None, model=WEIGHTS)
     (grove.root / "birch/task.py").write_bytes(code)  # the function has not recorded it yet
     assert sha256(code) in grove.approve("birch").stderr
     grove.sweep("birch")

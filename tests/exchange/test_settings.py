@@ -448,6 +448,7 @@ OTHERS = {
     "train.micro_batch": 4,
     "train.precision": "bfloat16",
     "train.batch_norm": "group",
+    "train.untrained": ["encoder.*"],
     "stop.tolerance": 1e-3,
     "stop.metric": "auc",
     "metrics.share": "open",
@@ -493,11 +494,12 @@ def test_any_other_setting_gives_another_digest() -> None:
     digests = [federation().sha256, *(federation(**{path: value}).sha256 for path, value in OTHERS.items())]
     digests += [federation(**{"metrics.share": "open", "stop.patience": patience}).sha256 for patience in (2, 3)]
     digests += [federation(**{**NOISED, path: value}).sha256 for path, value in OTHERS_NOISED]
+    digests += [federation(trainer="external", **{"train.tied": [["embedding", "head"]]}).sha256]
     assert len(set(digests)) == len(digests)
 
 
 def test_every_setting_is_tried() -> None:
-    paths = [*OTHERS, *(path for path, _ in OTHERS_NOISED), "stop.patience"]
+    paths = [*OTHERS, *(path for path, _ in OTHERS_NOISED), "stop.patience", "train.tied"]
     tried = {path.replace(".0.", ".").replace(".1.", ".") for path in paths}
     # tests/exchange/test_secure_aggregation.py, tests/tables/test_encoding.py and tests/studies have them.
     elsewhere = {"secure_aggregation", "client.key", "table", "study"}

@@ -11,7 +11,7 @@ from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.settings import Budget, read_federation
 from tests.console.visitor import Visitor
-from tests.support.member_folders import PRIVACY, MemberFolders, read_json, run, text
+from tests.support.member_folders import PRIVACY, WEIGHTS, MemberFolders, read_json, run, text
 from tests.support.parties import Parties
 
 # μ² of ε = 1, 2 and 4 over that of ε = 10, at δ = 1e-5. Balle and Wang's σ are 3.7306, 1.9938, 1.0812 and 0.49989.
@@ -40,7 +40,7 @@ def test_a_ledger_with_dp_sgd_shows_its_total_epsilon_instead(tmp_path):
     grove, code = MemberFolders(tmp_path, clients=("birch",), budget=10.0), b"import only_in_the_function\n"
     (tmp_path / "birch/task.py").write_bytes(code)
     privacy = PRIVACY | {"mechanism": "dp-sgd", "epsilon": 1.0, "sampling_probability": 0.25}
-    grove.start(terms={"task_sha256": sha256(code)}, table=None, model=b"weights", privacy=privacy)
+    grove.start(terms={"task_sha256": sha256(code)}, table=None, model=WEIGHTS, privacy=privacy)
     assert "The total rises to ε = 1.0 from 0.0; the budget is 10." in text(grove.approve("birch"))
     page = Visitor(grove.file("birch")).overview().text
     assert "ε = 1.0 of 10" in page

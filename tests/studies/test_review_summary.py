@@ -6,7 +6,7 @@ import pytest
 
 from fedbucket.consortium.review_summary import summarize_study
 from fedbucket.exchange.documents import sha256
-from tests.support.member_folders import PRIVACY, TABLE, MemberFolders, run, text
+from tests.support.member_folders import PRIVACY, TABLE, WEIGHTS, MemberFolders, run, text
 
 NO_PRIVACY = {"mechanism": "none"}
 COUNT = {name: value for name, value in TABLE.items() if name != "holdout"} | {"model": "counts", "method": 2}
@@ -35,7 +35,7 @@ def print_summary(grove, study):
             {"privacy": PRIVACY | {"epsilon": 8.0}, "secure_aggregation": {}},
             "aggregation fails, ε rises to",
         ),
-        ("code", {"terms": {"task_sha256": sha256(b"")}, "table": None, "model": b"weights"}, "warning: Custom code"),
+        ("code", {"terms": {"task_sha256": sha256(b"")}, "table": None, "model": WEIGHTS}, "warning: Custom code"),
         ("long", {"terms": {"purpose": "Why? " * 400, "coordinator": "We " * 60}}, "warning: The member list is new"),
     ],
 )

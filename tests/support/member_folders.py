@@ -19,10 +19,12 @@ from fedbucket.exchange.consortium import MemberEntry, Members, list_member_list
 from fedbucket.exchange.settings import FederationSettings, read_client, validate
 from fedbucket.exchange.signatures import verifying_key
 from fedbucket.exchange.stores import open_store
+from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.operations.start import first_model
 
 NAME, ID, ROWS = "grove", "1" * 64, 400
+WEIGHTS = layout.dump({"weight": np.zeros(1, np.float32)}, {})  # the initial model of a task that never runs
 PRIVACY = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
 TABLE = {
     "version": 2,

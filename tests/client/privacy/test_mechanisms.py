@@ -437,7 +437,7 @@ def test_targets_whose_gradients_have_no_bound_are_refused(inputs: torch.Tensor,
         (EXAMPLE | {"theta": -1.0}, {}, "theta: .*greater than or equal to 0"),
         (EXAMPLE | {"time": 0.0}, {}, "time: .*greater than 0"),
         (EXAMPLE | {"debias": "some"}, {}, "debias: "),
-        (EXAMPLE | {"noise_multiplier": 0.1}, {}, "privacy.noise_multiplier: no such field"),
+        (EXAMPLE | {"noise_multiplier": 0.5}, {}, "privacy.noise_multiplier: .*sampling_probability"),
         (EXAMPLE | {"seed": 1}, {}, "privacy.seed: no such field"),  # nothing seeds the noise
         ({"mechanism": "none"}, {"metrics": NOISED, "client": VALIDATED}, 'metrics.share: "noised" works with'),
         (

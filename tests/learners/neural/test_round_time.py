@@ -47,7 +47,7 @@ def test_a_small_sample_predicts_the_passes_of_a_round(privacy, train, passes):
         (SlowRows(lambda: torch.rand(())), 3, None),
         (SlowRows(np.random.default_rng(0).random), 3, "restarts instead of resuming"),
         (SlowRows(seconds=0.1), 3, "reads all rows before it resumes"),
-        (SlowRows(), 100, "dp-sgd"),
+        (SlowRows(), 100, "privacy.sampling_probability"),
     ],
 )
 def test_a_full_batch_that_is_slow_or_could_not_resume_gets_a_note(rows, rounds, note):
