@@ -2,7 +2,6 @@
 
 import os
 import sys
-from dataclasses import replace
 from itertools import dropwhile
 from pathlib import Path
 from typing import BinaryIO, cast
@@ -21,6 +20,8 @@ class RunBucket(FileStore):
 
     Objects survive a killed process. Only a power failure can truncate the newest ones, and `recover` removes those.
     """
+
+    _is_forgeable = False
 
     def recover(self, booted: float) -> None:
         """Remove the first truncated object and all later ones, so that the run resumes from before it.
@@ -44,9 +45,6 @@ class RunBucket(FileStore):
         except (ValueError, InvalidTensorFile):
             return False
         return True
-
-    def _info(self, key: str, status: os.stat_result) -> ObjectInfo:
-        return replace(super()._info(key, status), forgeable=False)
 
     def _sync(self, descriptor: int) -> None:
         """Skip the sync: the operating system decides when to write to disk."""

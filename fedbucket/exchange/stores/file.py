@@ -49,6 +49,7 @@ class FileStore:
     """
 
     _lists_any_name = False
+    _is_forgeable = True
 
     def __init__(self, root: Path, clock: Callable[[], float] = time.time) -> None:  # noqa: TID251 - the store's clock
         self.root = root.absolute()
@@ -107,14 +108,14 @@ class FileStore:
         return view
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
-        folder = self.root / check_prefix(prefix).rpartition("/")[0]
-        for key in sorted(key for key in self._keys(folder) if key.startswith(prefix)):
+        folder, _, name_prefix = check_prefix(prefix).rpartition("/")
+        for key in sorted(self._keys(str(self.root / folder), name_prefix)):
             with suppress(FileNotFoundError):  # removed since it was found
                 yield self._info(key, _status(partial(os.stat, f"{self.root}/{key}")))
 
     def folders(self) -> Iterator[str]:
         for folder in sorted(self.root.glob("*/")):
-            if any(self._keys(folder)):
+            if any(self._keys(str(folder))):
                 yield folder.name
 
     def remove(self, key: str) -> None:
@@ -131,20 +132,22 @@ class FileStore:
                     temporary.unlink()
                     self._sync_names(temporary.parent)
 
-    def _keys(self, folder: Path) -> Iterator[str]:
+    def _keys(self, folder: str, name_prefix: str = "") -> Iterator[str]:
+        """Yield the keys below a folder. Of its own entries, only those that start with `name_prefix` are visited."""
         above = len(f"{self.root}/")
-        for entry in self._entries(str(folder)):
+        for entry in self._entries(folder):
+            if not entry.name.startswith(name_prefix):
+                continue
             key = entry.path[above:]
-            if (self._lists_any_name or is_key(key)) and entry.is_file():
+            if entry.is_dir(follow_symlinks=False):
+                yield from self._keys(entry.path)
+            elif (self._lists_any_name or is_key(key)) and entry.is_file():
                 yield key
 
     def _entries(self, folder: str) -> "Iterator[os.DirEntry[str]]":
-        """Yield every entry below a folder, recursively; nothing if there is no such folder."""
-        with suppress(FileNotFoundError, NotADirectoryError), os.scandir(folder) as found:
-            for entry in found:
-                yield entry
-                if entry.is_dir(follow_symlinks=False):
-                    yield from self._entries(entry.path)
+        """Yield a folder's own entries; nothing if there is no such folder."""
+        with suppress(FileNotFoundError, NotADirectoryError), os.scandir(folder) as entries:
+            yield from entries
 
     def _path(self, key: str) -> Path:
         return self.root / check_key(key)
@@ -203,7 +206,7 @@ class FileStore:
         os.fsync(descriptor)
 
     def _info(self, key: str, status: os.stat_result) -> ObjectInfo:
-        return ObjectInfo(key, status.st_size, _version(status), status.st_mtime, self._clock(), forgeable=True)
+        return ObjectInfo(key, status.st_size, _version(status), status.st_mtime, self._clock(), self._is_forgeable)
 
 
 def _mark(key: str) -> str:

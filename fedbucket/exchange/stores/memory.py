@@ -63,7 +63,8 @@ class MemoryStore:
         return found.data
 
     def stat(self, key: str) -> ObjectInfo:
-        return self._info(key, self._get(key, None))
+        stored = self._get(key, None)
+        return ObjectInfo(key, len(stored.data), stored.version, stored.created, self._clock())
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
         data = self._get(key, version).data
@@ -85,11 +86,22 @@ class MemoryStore:
         with self._lock:
             start, end = (bisect_left(self._keys, edge) for edge in (prefix, prefix + _LAST))
             found = [(key, self._objects[key]) for key in self._keys[start:end] if is_key(key)]
-        yield from (self._info(key, stored) for key, stored in found)
+        now = self._clock()
+        for key, stored in found:
+            yield ObjectInfo(key, len(stored.data), stored.version, stored.created, now)
 
     def folders(self) -> Iterator[str]:
+        names = []
         with self._lock:
-            names = {key.partition("/")[0] for key in self._objects if "/" in key and is_key(key)}
+            index = 0
+            while index < len(self._keys):
+                key = self._keys[index]
+                name, slash, _ = key.partition("/")
+                if slash and is_key(key):
+                    names.append(name)
+                    index = bisect_left(self._keys, f"{name}/{_LAST}")  # skips the folder's other keys
+                else:
+                    index += 1
         yield from sorted(names)
 
     def remove(self, key: str) -> None:
@@ -111,6 +123,3 @@ class MemoryStore:
         if version not in (None, found.version):
             raise VersionMismatch(f"{key}: expected version {version}, found {found.version}")
         return found
-
-    def _info(self, key: str, stored: _Object) -> ObjectInfo:
-        return ObjectInfo(key, len(stored.data), stored.version, stored.created, self._clock())
