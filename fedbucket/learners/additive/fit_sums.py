@@ -131,6 +131,9 @@ class Design:
             dense = np.ones((self._features, len(weights[rows])))  # each feature is contiguous
             for block, matrix, at in self._parts:
                 features = dense[block.features]
+                if at.lower is at.upper:
+                    features[:] = matrix.T.take(at.lower[rows], axis=1)
+                    continue
                 np.multiply(matrix.T.take(at.lower[rows], axis=1), 1 - at.fraction[rows], out=features)
                 features += matrix.T.take(at.upper[rows], axis=1) * at.fraction[rows]
             for matrix, own in zip(total, weights[rows].T, strict=True):

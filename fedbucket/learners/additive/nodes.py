@@ -47,6 +47,8 @@ class Position:
 
     def accumulate(self, weights: Floats, nodes: int) -> Floats:
         """Return the transpose of `interpolate` for one value per row: shape (nodes,) from shape (n,)."""
+        if self.lower is self.upper:
+            return np.asarray(np.bincount(self.lower, weights, nodes), np.float64)
         upper = weights * self.fraction
         return np.asarray(
             np.bincount(self.lower, weights - upper, nodes) + np.bincount(self.upper, upper, nodes), np.float64
@@ -55,10 +57,17 @@ class Position:
 
 def interpolate_table(first: Position, second: Position, table: Floats) -> Floats:
     """Return the rows' values, shape (n,), in a table over the nodes of two columns. It too works elementwise."""
-    lower, upper = (
-        table[nodes, second.lower] * (1 - second.fraction) + table[nodes, second.upper] * second.fraction
-        for nodes in (first.lower, first.upper)
-    )
+
+    def along_second(nodes: NDArray[Any]) -> Floats:
+        values = np.asarray(table[nodes, second.lower], np.float64)
+        if second.lower is second.upper:
+            return values
+        return values * (1 - second.fraction) + table[nodes, second.upper] * second.fraction
+
+    lower = along_second(first.lower)
+    if first.lower is first.upper:
+        return lower
+    upper = along_second(first.upper)
     return np.asarray(lower * (1 - first.fraction) + upper * first.fraction, np.float64)
 
 

@@ -8,10 +8,18 @@ from fedbucket.tables.encoding import Floats
 def class_probabilities(scores: Floats) -> Floats:
     """Return the softmax of scores, shape (n, classes). A single score is the log-odds of the second of two classes."""
     if scores.shape[1] == 1:
-        scores = np.column_stack([np.zeros(len(scores)), scores])
+        return _two_class_probabilities(scores[:, 0])
     odds = exp_nonpositive(scores - scores.max(axis=1, keepdims=True))
     total = sum(odds[:, [column]] for column in range(odds.shape[1]))  # in a fixed order
     return odds / total
+
+
+def _two_class_probabilities(log_odds: Floats) -> Floats:
+    """Return the softmax of 0 and each score. It avoids reductions along an axis of length 2, which are slow."""
+    scores = np.stack([np.zeros(len(log_odds)), log_odds])
+    odds = exp_nonpositive(scores - scores.max(axis=0))
+    total = odds[0] + odds[1]
+    return np.column_stack([odds[0] / total, odds[1] / total])
 
 
 def exp_nonpositive(values: Floats) -> Floats:
