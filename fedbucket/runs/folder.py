@@ -189,7 +189,8 @@ def read_folder(federation: Path, changes: Mapping[str, Any] | None = None) -> F
     settings, notices = read_changed_federation(federation, changes or {})
     folder = federation.resolve().parent
     files = _read_clients(folder / _CLIENTS, settings.roster)
-    clients = {client.id: _pin_settings(client, settings) for client in files.values() if client.id in settings.roster}
+    roster = set(settings.roster)
+    clients = {client.id: _pin_settings(client, settings) for client in files.values() if client.id in roster}
     _require_consent(folder / _CLIENTS, settings, clients)
     local = folder / "local.toml"
     return FederationFolder(
@@ -211,9 +212,12 @@ def find_client_files(federation: Path, settings: FederationSettings) -> dict[st
 def _read_clients(folder: Path, roster: Sequence[str]) -> dict[Path, ClientSettings]:
     """Return all clients' settings in a folder; raises SettingsError unless each on the roster has exactly one."""
     files = {path: read_client(path) for path in sorted(folder.glob("*.toml"))}
+    names_by_id: dict[str, list[str]] = {}
+    for path, settings in files.items():
+        names_by_id.setdefault(settings.id, []).append(path.name)
     mistakes = []
     for client in roster:
-        names = [path.name for path, settings in files.items() if settings.id == client]
+        names = names_by_id.get(client, [])
         if not names:
             mistakes.append(f'{client}: on the roster; expected a file {client}.toml with id = "{client}"')
         elif len(names) > 1:

@@ -78,7 +78,8 @@ class Journal:
     def _count_bytes(self, round_: int, summary: Summary) -> dict[str, int]:
         name = self.settings.name
         model = self.store.stat(str(keys.Model(name, round_))).size
-        updates = [client for client in self.settings.roster if client not in {*summary.absent, *summary.withdrawn}]
+        without_update = {*summary.absent, *summary.withdrawn}
+        updates = [client for client in self.settings.roster if client not in without_update]
         sizes = []
         for client in updates:
             with suppress(NotFound):  # removed by hand
