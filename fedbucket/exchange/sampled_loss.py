@@ -148,8 +148,8 @@ class _FileCache:
 _file_cache = _FileCache()
 
 
-def share_accountant_cache(path: Path) -> None:
-    """Cache the accountant's results in `path`, shared with other processes on this machine."""
+def share_accountant_cache(path: Path | None) -> None:
+    """Cache the accountant's results in `path`, shared with other processes on this machine. None ends that."""
     _file_cache.path = path
 
 

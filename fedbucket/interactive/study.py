@@ -129,7 +129,10 @@ class Study:
                     list_launch_notices(each, with_terms=False) for each in (self.settings, changed.settings)
                 )
                 warn_of(self._adapt(notice) for notice in after if notice not in before)
-            run_federation(file, place, show=show, baselines=baselines, simulate=out is None, changes=changes)
+            is_kept = out is not None  # otherwise `Run.export` renders the report on request
+            run_federation(
+                file, place, show=show, baselines=baselines, simulate=not is_kept, changes=changes, report=is_kept
+            )
             run = Run(str(place.resolve()), reword=reword_flags)
             require_learning(run)
             weakref.finalize(run, results.pop_all().close)

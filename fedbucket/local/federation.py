@@ -81,6 +81,7 @@ class LocalFederation:
         self._client_jobs: dict[Future[Outcome], Delivery[ObjectCreated] | str] = {}  # a str: a timer's client
         self._evaluation_jobs: dict[Future[Outcome], int] = {}
         self._answers: defaultdict[int, set[str]] = defaultdict(set)
+        self._newest = newest_model(self._store, self._settings.name) or 0  # only this process creates models
         self._timer_due = 0.0
         self._timer_failures: Counter[str] = Counter()  # in a row
         self._deaths = 0
@@ -185,7 +186,10 @@ class LocalFederation:
     def _on_created(self, bucket: str, key: str) -> None:
         """Post the event of a new object, and update the progress."""
         match keys.parse(key):
+            case keys.UnmaskRequest():
+                self._timer_due = 0.0  # as for a model
             case keys.Model(_, round_):
+                self._newest = max(self._newest, round_)
                 self._timer_due = 0.0  # clients without an inbox find the model by their timers, which are free here
                 if round_ > 0:
                     self._on_round_completed(round_ - 1)
@@ -216,8 +220,7 @@ class LocalFederation:
 
     def _evaluate_missing(self) -> None:
         """Evaluate the rounds that an interrupted process completed but did not write to the journal."""
-        newest = newest_model(self._store, self._settings.name) or 0
-        for round_ in range(self._journal.next_round, newest):
+        for round_ in range(self._journal.next_round, self._newest):
             self._on_round_completed(round_)
 
     def _fire_timers(self) -> None:
@@ -231,8 +234,8 @@ class LocalFederation:
             self._record_timer_result("the parent", "; ".join(map(str, error.exceptions)))
         else:
             self._record_timer_result("the parent", None)
-        newest = newest_model(self._store, self._settings.name) or 0
-        asked = participants(self._store, self._settings, newest)
+        newest = self._newest
+        asked = set(participants(self._store, self._settings, newest))
         for client in self._settings.roster:
             if self._is_awaited(client, newest, client in asked):
                 self._repeat_masked_upload(client, newest)

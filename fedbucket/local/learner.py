@@ -50,6 +50,10 @@ class LocalSites:
         if tasks is not None:
             self.kind.load_task()  # a mistake in the caller's functions is raised to the caller
 
+    def close(self) -> None:
+        """Release the sites with their rows."""
+        self._site.cache_clear()
+
     def training_of(self, client: str) -> Learn:
         """Return the function with which `client` answers a round."""
         return lambda assignment: self._site(client).update(assignment)

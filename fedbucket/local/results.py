@@ -55,11 +55,13 @@ def write_results(
     progress: Progress,
     more: Mapping[str, Any] | None = None,
     announce: Announce | None = None,
+    report: bool = True,
 ) -> dict[str, Any]:
     """Write a finished run's files, and return the content of summary.json.
 
     Args:
         more: further fields of summary.json.
+        report: whether to write report.html.
 
     Raises:
         RunStopped: a baseline could not be trained.
@@ -98,6 +100,8 @@ def write_results(
     run.summary.write_text(json.dumps(summary, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
     if announce is not None:
         announce(run, summary)
+    if not report:
+        return summary
     try:
         write_report(run)
     except Exception as error:  # noqa: BLE001 - a fault in a chart must not cost a finished run its results

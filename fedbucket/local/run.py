@@ -61,6 +61,7 @@ def run_federation(
     own_process: bool = False,
     charge_ledgers: bool = False,
     announce: Announce | None = None,
+    report: bool = True,
 ) -> tuple[RunFolder, dict[str, Any]]:
     """Run a federation on this machine, or resume an interrupted run.
 
@@ -79,6 +80,7 @@ def run_federation(
             may then configure torch's memory allocator.
         charge_ledgers: use each client's own `state`, and charge its real ledger instead of a scratch one.
         announce: called with the results before the report is rendered.
+        report: whether to write report.html.
 
     Returns:
         The run's folder and the content of its summary.json.
@@ -104,24 +106,39 @@ def run_federation(
     run.path.mkdir(parents=True, exist_ok=True)
     run.private.mkdir(exist_ok=True)
     run.private.chmod(0o700)  # also for a run that an earlier version started
-    share_accountant_cache(run.accounting)
     progress = Progress(show, settings.total_rounds)
     for notice in folder.notices:
         progress.note(notice.line)
-    _print_launch_notes(settings, progress, has_started, charge_ledgers)
+    with _sharing_accountant_cache(run):
+        _print_launch_notes(settings, progress, has_started, charge_ledgers)
     is_variant = path != Path("runs", settings.name).resolve()
     if settings.guarantee is not None and is_variant and not has_started and not charge_ledgers:
         progress.note("this run has its own privacy ledgers: the ε of all runs on the same data adds up")
     queue: Queue[ObjectCreated] = Queue(Chaos(chaos) if chaos is not None else None)
-    with lock_run(run), _deleting_blocks(folder, run), _create_executor(folder, run, tasks, own_process) as pool:
+    with (
+        lock_run(run),
+        _sharing_accountant_cache(run),
+        _deleting_blocks(folder, run),
+        _create_executor(folder, run, tasks, own_process) as pool,
+    ):
         if not exists(run.parent, str(keys.Finished(settings.name))):
             pool.prepare(partial(_precompute_epsilons, settings, folder.clients))
         initial_model = pool.call("first_model", init.resolve()) if init else None
         LocalFederation(folder, run, pool, queue, progress).run(initial_model)
-        summary = write_results(folder, run, pool, progress, _NO_TASK_FILE if tasks is not None else None, announce)
+        more = _NO_TASK_FILE if tasks is not None else None
+        summary = write_results(folder, run, pool, progress, more, announce, report)
         for state in map(run.state, settings.roster):  # last, because the baselines use the embeddings
             remove_files(state, list_working_files(state, settings.name).get(settings.name, []))
         return run, summary
+
+
+@contextmanager
+def _sharing_accountant_cache(run: RunFolder) -> Iterator[None]:
+    share_accountant_cache(run.accounting)
+    try:
+        yield
+    finally:
+        share_accountant_cache(None)
 
 
 @contextmanager

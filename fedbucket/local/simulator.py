@@ -1,9 +1,10 @@
 """The executor of `--simulate`: jobs run in this process, where the buckets are, or in short-lived forks of it."""
 
 import gc
-import time
+from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import Future
+from time import process_time
 from types import TracebackType
 from typing import Any
 
@@ -17,7 +18,9 @@ from fedbucket.runs.folder import FederationFolder, RunFolder
 
 _EVALUATIONS = ("evaluate", "last_model")
 _MAX_THREADS = 4  # of an evaluation; a container may see far more cores than it gets
-_MIN_FORK_SECONDS = 0.1  # of work, from which forking pays off
+_MIN_FORK_SECONDS = 0.1  # of CPU time in a batch, from which forking pays off
+_SUMS_FACTOR = 3  # sum rounds need a longer batch: they depend on caches, and what a fork adds to those is lost
+_FIRST_SUM_SECONDS = 0.02  # assumed per client, until a batch has been measured
 
 
 class Simulator(Executor):
@@ -38,7 +41,15 @@ class Simulator(Executor):
         self._learner = LocalSites(federation, run, tasks)
         self._worker = Worker(federation, run, self._learner)
         self._jobs: list[Job] = []
-        self._seconds_per_client = _MIN_FORK_SECONDS  # measured in the last batch
+        self._fork_seconds = _MIN_FORK_SECONDS
+        assumed_seconds = _MIN_FORK_SECONDS
+        if federation.settings.uses_sums and not self._learner.kind.needs_torch:
+            self._fork_seconds *= _SUMS_FACTOR
+            assumed_seconds = _FIRST_SUM_SECONDS
+        # A masked round has a long batch and a short one, so a batch resembles the last but one.
+        batches_per_round = 1 if federation.settings.secure_aggregation is None else 2
+        self._seconds_per_client = deque([assumed_seconds] * batches_per_round, maxlen=batches_per_round)
+        self._forked_batches = 0
         self._callers_threads = self._learner.kind.get_threads()
         self._learner.kind.set_threads(1)  # as in a worker process: more threads would change the order of additions
         gc.freeze()  # otherwise each collection would scan all imports and all clients' settings
@@ -58,17 +69,15 @@ class Simulator(Executor):
         return future
 
     def work(self) -> None:
-        if self._shared is None:
+        if self._shared is None or not self._jobs:
             return
         jobs, self._jobs = self._jobs, []
         self._shared.created.clear()
-        is_short = len(jobs) * self._seconds_per_client < _MIN_FORK_SECONDS
-        has_threads = self._learner.kind.get_threads() > 1  # the task asked for them, and they use the cores
-        own_jobs, *other_jobs = _split_by_client(jobs, 1 if is_short or has_threads else self._processes)
+        own_jobs, *other_jobs = self._divide(jobs)
         forks: list[Fork] = []
         try:
             with forking():
-                forks.extend(Fork(self._worker, self._shared, part) for part in other_jobs if part)
+                forks.extend(Fork(self._worker, self._shared, part) for part in other_jobs)
             self._answer(own_jobs)
             for fork in forks:
                 fork.collect()
@@ -80,14 +89,27 @@ class Simulator(Executor):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._learner.kind.set_threads(self._callers_threads)
+        self._learner.close()
         gc.unfreeze()
 
+    def _divide(self, jobs: list[Job]) -> list[list[Job]]:
+        """Return the jobs of this process, and then those of each fork."""
+        is_short = len(jobs) * self._seconds_per_client[0] < self._fork_seconds
+        has_threads = self._learner.kind.get_threads() > 1  # the task asked for them, and they use the cores
+        if is_short or has_threads:
+            return [jobs]
+        parts = [part for part in _split_by_client(jobs, self._processes) if part]
+        # The parts take turns in this process. A client that always ran in a fork would parse its whole ledger in
+        # every round.
+        own = self._forked_batches % len(parts)
+        self._forked_batches += 1
+        return parts[own:] + parts[:own]
+
     def _answer(self, jobs: Sequence[Job]) -> None:
-        started = time.monotonic()
+        started = process_time()  # not wall time: forks do not help on a busy machine
         for future, arguments in jobs:
             future.set_result(self._worker.attempt("answer", *arguments))
-        if jobs:
-            self._seconds_per_client = (time.monotonic() - started) / len(jobs)
+        self._seconds_per_client.append((process_time() - started) / len(jobs))
 
     def _evaluate(self, method: str, *arguments: Any) -> Outcome:
         """Run an evaluation on several threads: no client trains meanwhile."""
