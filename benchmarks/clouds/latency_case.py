@@ -1,0 +1,151 @@
+"""One case of `benchmarks.latency`, in a process of its own, which may import another checkout's fedbucket."""
+
+import json
+import sys
+import time
+import tomllib
+from collections import Counter
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import tomli_w
+
+import fedbucket
+from benchmarks.clouds.delaying_proxy import Request, delaying_proxy
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.commands import main as fedbucket_command
+from fedbucket.emulators.events.router import Router
+from fedbucket.emulators.functions import Functions
+from fedbucket.emulators.placement import Cloud, Placement
+from fedbucket.emulators.preparation import prepare_run
+from fedbucket.emulators.run_folder import EmulatedRun, claim_folder
+from fedbucket.emulators.storage import list_variables, running_storage
+from fedbucket.emulators.watch import Watch
+from fedbucket.exchange import keys
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.stores import open_store
+from fedbucket.local.progress import Progress
+from fedbucket.runs.folder import read_folder
+
+_WARM_UP_ROUNDS = 2
+_SITES = 3
+_ROWS = 1500  # per site
+_INPUTS = 10
+_PATIENCE = 120.0  # seconds without a new object
+
+
+@dataclass(frozen=True)
+class Case:
+    """What is measured; see the options of `benchmarks.latency`. `delay` and `timer` are in seconds."""
+
+    cloud: Cloud
+    study: str
+    masks: bool
+    rounds: int
+    delay: float
+    timer: float
+
+
+@dataclass(frozen=True)
+class _ProxiedPlacement(Placement):
+    """Gives the clients' functions the variables of their own proxy, so that they are counted apart from the parent."""
+
+    client_variables: dict[str, str]
+
+    def secrets(self, client: str) -> dict[str, str]:
+        return super().secrets(client) | self.client_variables
+
+
+def measure(case: Case, scratch: Path) -> dict[str, Any]:
+    """Run the study's first rounds, and return the mean seconds and requests of those after the warm-up."""
+    folder = read_folder(_create_study(case, scratch))
+    placement = _ProxiedPlacement(folder, case.cloud, {}, clouds=(case.cloud,), has_own_hardware=False)
+    settings = placement.settings()
+    rounds = range(_WARM_UP_ROUNDS, min(_WARM_UP_ROUNDS + case.rounds, settings.total_rounds))
+    last_model = str(keys.Model(settings.name, rounds.stop))
+    watch = Watch(placement.parent_bucket.partition("://")[2], Progress(None, 0), lambda _: settings.roster)
+    run = EmulatedRun(scratch / "run")
+    parent_requests: list[Request] = []
+    client_requests: list[Request] = []
+    with claim_folder(run, keep_earlier=False), ExitStack() as stack:
+        _, model = prepare_run(placement, run, None, print)
+        router = stack.enter_context(Router())
+        direct = list_variables(stack.enter_context(running_storage(placement, run, router, watch.saw)))
+        parent_variables = stack.enter_context(delaying_proxy(direct, case.delay, parent_requests))
+        placement.client_variables.update(stack.enter_context(delaying_proxy(direct, case.delay, client_requests)))
+        functions = Functions(placement, parent_variables, run.path / "functions", run.logs, router, case.timer)
+        stack.enter_context(functions.running(settings))
+        parent_rounds.start(open_store(placement.parent_bucket), settings, model)
+        if not watch.wait_for(last_model, _PATIENCE):
+            logs = "\n".join(log.read_text()[-2000:] for log in run.logs.glob("*.log"))
+            sys.exit(f"The study has stalled. Its logs end with:\n{logs}")
+        time.sleep(2 * case.delay)  # for the requests that still wait in a proxy
+    _require_all_answers(case, settings, rounds, watch)
+
+    start = watch.created[str(keys.Model(settings.name, rounds.start))]
+    end = watch.created[last_model]
+    client_kinds = Counter(request.kind for request in client_requests if start <= request.arrived < end)
+    parent_kinds = Counter(request.kind for request in parent_requests if start <= request.arrived < end)
+    client_rounds = len(rounds) * len(settings.roster)
+    return {
+        "checkout": str(Path(fedbucket.__file__).resolve().parents[1]),
+        "rounds": len(rounds),
+        "seconds": round((end - start) / len(rounds), 2),
+        "client_requests": round(client_kinds.total() / client_rounds, 1),
+        "parent_requests": round(parent_kinds.total() / len(rounds), 1),
+        "breakdown": {
+            "client": {kind: round(count / client_rounds, 2) for kind, count in client_kinds.most_common()},
+            "parent": {kind: round(count / len(rounds), 2) for kind, count in parent_kinds.most_common()},
+        },
+    }
+
+
+def _require_all_answers(case: Case, settings: FederationSettings, rounds: range, watch: Watch) -> None:
+    """Exit unless every client took part in every round. A skipped round would look fast."""
+    for number in rounds:
+        answers = [str(keys.Answer(settings.name, client, number)) for client in settings.roster]
+        if not all(answer in watch.created for answer in answers):
+            sys.exit(f"Round {number} lacks a client's update")
+        shares = [str(keys.UnmaskAnswer(settings.name, client, number)) for client in settings.roster]
+        if case.masks and not any(share in watch.created for share in shares):
+            sys.exit(f"Round {number} was not unmasked")
+
+
+def _create_study(case: Case, scratch: Path) -> Path:
+    """Create the private study that `fedbucket new` proposes, and return the path of its federation.toml."""
+    arguments = ["new", str(scratch / "study"), "--epsilon", "4"]
+    if case.study == "table":
+        tables = [str(_write_table(scratch, site)) for site in range(_SITES)]
+        arguments += ["--no-pairs", "--from", *tables]
+    fedbucket_command.main(arguments, standalone_mode=False)
+    federation = scratch / "study" / "federation.toml"
+    if not case.masks:
+        _remove_masks(federation)
+    return federation
+
+
+def _remove_masks(federation: Path) -> None:
+    content = tomllib.loads(federation.read_text(encoding="utf-8"))
+    del content["secure_aggregation"]
+    for client in content["client"]:
+        del client["key"]
+    federation.write_text(tomli_w.dumps(content), encoding="utf-8")
+
+
+def _write_table(folder: Path, site: int) -> Path:
+    generator = np.random.default_rng(site)
+    inputs = generator.normal(size=(_ROWS, _INPUTS))
+    target = inputs[:, 0] + inputs[:, 1] > generator.logistic(size=_ROWS)
+    header = ",".join([*(f"x{column}" for column in range(_INPUTS)), "target"])
+    path = folder / f"site-{site}.csv"
+    np.savetxt(path, np.column_stack([inputs, target]), fmt="%.3g", delimiter=",", header=header, comments="")
+    return path
+
+
+if __name__ == "__main__":
+    result_file = Path(sys.argv[2])
+    figures = measure(Case(**json.loads(sys.argv[1])), result_file.parent)
+    result_file.write_text(json.dumps(figures), encoding="utf-8")
