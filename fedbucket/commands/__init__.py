@@ -10,68 +10,74 @@ from difflib import get_close_matches
 from importlib import import_module
 
 import click
+from click.shell_completion import CompletionItem
 
 from fedbucket import __version__
 from fedbucket.commands.signals import unwinding_on_signals
 from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
 
-ROLES: Mapping[str, Mapping[str, str]] = {
+SUMMARIES: Mapping[str, Mapping[str, str]] = {
     "Set up a federation and run it on this machine": {
-        "new": "new",
-        "settings": "settings",
-        "statistics": "statistics",
-        "run": "run",
-        "emulate": "emulate",
-        "bridge flower": "bridge_flower",
+        "new": "Create a study: a prediction, regression, survival analysis or validation.",
+        "settings": "Print the full settings and their SHA-256.",
+        "statistics": "Compute histograms, ranges and a baseline table.",
+        "run": "Run a federation and all its clients on this machine.",
+        "emulate": "Run a federation in a local cloud, and print each event.",
+        "bridge flower": "Wrap a Flower ClientApp as a task.",
     },
     "Use the results": {
-        "predict": "predict",
-        "report": "report",
-        "compare": "compare",
-        "export": "export",
-        "verify": "verify",
+        "predict": "Score the rows of a table with a trained table model.",
+        "report": "Write the HTML report of a run.",
+        "compare": "Compare the settings, results and ε of several runs.",
+        "export": "Export results for a paper or a tracker, or the model.",
+        "verify": "Recompute every round and compare the models.",
     },
     "Coordinate a federation (parent)": {
-        "invite": "invite",
-        "admit": "admit",
-        "sheet": "sheet",
-        "start": "start",
-        "status": "status",
-        "watch": "watch",
-        "studies": "studies",
-        "stop": "stop",
-        "parent run": "parent_run",
-        "prune": "prune",
+        "invite": "Create a consortium and write its invitation.",
+        "admit": "Admit members to a consortium, or remove them.",
+        "sheet": "Write the approval sheet of a draft, for an ethics board.",
+        "start": "Start a federation, or propose a study to a consortium.",
+        "status": "Show who has approved or answered, and who holds up the round.",
+        "watch": "Follow clients, metrics and ε until the run ends.",
+        "studies": "List federations and studies with their state and result.",
+        "stop": "End a running federation early.",
+        "parent run": "Run the aggregator without cloud functions.",
+        "prune": "Delete the updates of closed rounds, and a consortium's old heartbeats.",
     },
     "Take part in a federation (client)": {
-        "join": "join",
-        "extract": "extract",
-        "offer": "offer",
-        "check": "check",
-        "console": "console",
-        "approve": "approve",
-        "withdraw": "withdraw",
-        "keygen": "keygen",
-        "client run": "client_run",
-        "client fetch": "client_fetch",
-        "client submit": "client_submit",
-        "client job": "client_job",
-        "client evaluate": "client_evaluate",
-        "client personalize": "client_personalize",
-        "client prune": "client_prune",
+        "join": "Join a consortium and write your card.",
+        "extract": "Make a table from your own database.",
+        "offer": "Offer a further table to a consortium, or list your tables.",
+        "check": "Check your data and the task before training.",
+        "console": "Propose, approve, follow and use studies in a browser.",
+        "approve": "Review a consortium's study, and approve or decline it.",
+        "withdraw": "Leave a study that you approved.",
+        "keygen": "Generate a client's key for secure aggregation.",
+        "client run": "Take part in all agreed federations from this machine.",
+        "client fetch": "Wait for the next global model, and write it to a file.",
+        "client submit": "Upload the weights that your own code has trained.",
+        "client job": "Answer rounds as a container job, while a study progresses.",
+        "client evaluate": "Evaluate the global model on your held-out rows.",
+        "client personalize": "Adapt the global model to your own rows.",
+        "client prune": "Delete the client's copies of old updates, embeddings and checkpoints.",
     },
     "Manage differential privacy": {
-        "privacy open": "privacy_open",
-        "privacy ledger": "privacy_ledger",
-        "privacy restore": "privacy_restore",
-        "privacy calibrate": "privacy_calibrate",
-        "privacy audit": "privacy_audit",
+        "privacy open": "Create the privacy ledger of a data set.",
+        "privacy ledger": "Show the privacy budget spent and remaining.",
+        "privacy restore": "Charge the studies that a restored ledger has lost.",
+        "privacy calibrate": "Compute the noise needed for a given ε and δ.",
+        "privacy audit": "Test a privacy claim empirically.",
     },
     "Deploy to a cloud": {
-        "package": "package",
-        "doctor": "doctor",
-        "cost": "cost",
+        "package": "Build the cloud functions as deployable zips.",
+        "doctor": "Diagnose a deployment.",
+        "cost": "Estimate the cloud cost of a round and of an idle month.",
     },
+}
+"""The commands under each heading of `--help`, with the first line of their help, so that listing them imports none."""
+
+ROLES: Mapping[str, Mapping[str, str]] = {
+    role: {name: name.replace(" ", "_") for name in summaries} for role, summaries in SUMMARIES.items()
 }
 """The commands under each heading of `--help`, each with the module of this package that defines it as `command`."""
 
@@ -133,15 +139,24 @@ class Commands(click.Group):
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by role, with summaries that wrap instead of being cut off."""
         width = max(len(name) for name in COMMANDS if name.startswith(self._before)) - len(self._before)
-        for role, names in ROLES.items():
+        for role, summaries in SUMMARIES.items():
             rows = [
-                (name.removeprefix(self._before).ljust(width), load_command(name).get_short_help_str(sys.maxsize))
-                for name in names
+                (name.removeprefix(self._before).ljust(width), summary)
+                for name, summary in summaries.items()
                 if name.startswith(self._before)
             ]
             if rows:
                 with formatter.section("Commands" if self._before else role):
                     formatter.write_dl(rows)
+
+    def shell_complete(self, context: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Complete the next word or an option, without importing the commands."""
+        summaries = dict(GROUPS)
+        for commands in SUMMARIES.values():
+            summaries.update(commands)
+        names = [name for name in self.list_commands(context) if name.startswith(incomplete)]
+        words = [CompletionItem(name, help=summaries[self._before + name]) for name in names]
+        return words + click.Command.shell_complete(self, context, incomplete)
 
 
 def load_command(name: str) -> click.Command:

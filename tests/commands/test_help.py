@@ -1,12 +1,80 @@
 """`--help`, suggestions after a typo, and the generated command reference."""
 
 import inspect
+import os
+import subprocess
+import sys
 
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import COMMANDS, ROLES, load_command, main
+from fedbucket.commands import COMMANDS, ROLES, SUMMARIES, load_command, main
 from tests.cli_reference import PAGE, render_page
+
+PRINT_IMPORTS = """
+import atexit, sys
+from fedbucket.commands import main
+atexit.register(lambda: print(*sys.modules))
+main(prog_name="fedbucket")
+"""
+
+
+def run_and_list_imports(arguments, variables):
+    command = [sys.executable, "-c", PRINT_IMPORTS, *arguments.split()]
+    done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
+    *lines, modules = done.stdout.splitlines()
+    return "\n".join(lines) + done.stderr, set(modules.split())
+
+
+def list_commands_in(modules):
+    return [name for name, module in COMMANDS.items() if f"fedbucket.commands.{module}" in modules]
+
+
+def completing(typed):
+    """Return the variables with which bash asks for the completions of the last word."""
+    words = f"fedbucket {typed}"
+    return {"_FEDBUCKET_COMPLETE": "bash_complete", "COMP_WORDS": words, "COMP_CWORD": str(words.count(" "))}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "variables", "expected"),
+    [
+        ("--help", {}, "Diagnose a deployment."),
+        ("privacy --help", {}, "calibrate"),
+        ("rnu", {}, "Did you mean"),
+        ("", completing(""), "plain,privacy"),
+    ],
+)
+def test_listing_the_commands_imports_none(arguments, variables, expected):
+    output, modules = run_and_list_imports(arguments, variables)
+    assert expected in output
+    assert list_commands_in(modules) == []
+    assert modules & {"numpy", "pydantic"} == set()
+
+
+def test_a_command_is_imported_without_the_others():
+    _, modules = run_and_list_imports("keygen --help", {})
+    assert list_commands_in(modules) == ["keygen"]
+
+
+def test_a_summary_is_the_first_line_of_its_commands_help():
+    for summaries in SUMMARIES.values():
+        for name, summary in summaries.items():
+            assert summary == load_command(name).get_short_help_str(sys.maxsize)
+
+
+@pytest.mark.parametrize(
+    ("typed", "expected"),
+    [
+        ("pr", ["predict", "privacy", "prune"]),
+        ("client p", ["personalize", "prune"]),
+        ("--v", ["--version"]),
+        ("emulate --cloud a", ["azure"]),
+    ],
+)
+def test_the_shell_completes_commands_options_and_choices(typed, expected):
+    done = CliRunner().invoke(main, prog_name="fedbucket", env=completing(typed))
+    assert done.output.split() == [f"plain,{word}" for word in expected]
 
 
 @pytest.mark.parametrize("width", [50, 80])

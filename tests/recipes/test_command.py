@@ -37,7 +37,7 @@ for arguments in (["--help"], ["count", "nowhere"]):
 def test_a_command_is_two_files_and_the_command_line_finds_it(tmp_path: Path) -> None:
     copy = Copy(tmp_path)
     copy.add(MODULE, COMMAND)
-    copy.edit(TABLE, ('    "new": "new",\n', '    "new": "new",\n    "count": "count",\n'))
+    copy.edit(TABLE, ('"Use the results": {', '"Use the results": {"count": "Count the objects of a parent bucket.",'))
     assert copy.touched == {MODULE, TABLE}
     said = copy.run(PROGRAM)
     assert re.search(r"\bcount +Count the objects of a parent bucket\.", said)
