@@ -1,11 +1,13 @@
 """Object stores: one small protocol, one module per backend, and `open_store`, which selects the backend by URL."""
 
 from collections.abc import Sequence
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.exchange.errors import AlreadyExists, DifferentContent, NotFound, SettingsError
 from fedbucket.exchange.stores import urls
+from fedbucket.exchange.stores.cached import locate
 from fedbucket.exchange.stores.protocol import (
     ANY_SIZE,
     READ_LIMIT,
@@ -16,6 +18,7 @@ from fedbucket.exchange.stores.protocol import (
     Writer,
     is_key,
 )
+from fedbucket.exchange.stores.together import is_remote, request_together
 
 if TYPE_CHECKING:
     from fedbucket.exchange.settings import Identity  # not at run time: the settings import this package
@@ -28,6 +31,7 @@ __all__ = [
     "Readable",
     "Store",
     "Writer",
+    "any_exists",
     "exists",
     "is_key",
     "open_store",
@@ -83,7 +87,14 @@ def put(store: Store, key: str, data: bytes) -> None:
 def exists(store: Store, key: str) -> bool:
     """Return whether an object has that key."""
     try:
-        store.stat(key)
+        locate(store, key)
     except NotFound:
         return False
     return True
+
+
+def any_exists(store: Store, keys: Sequence[str]) -> bool:
+    """Return whether an object has one of these keys."""
+    if not is_remote(store):
+        return any(exists(store, key) for key in keys)
+    return any(request_together(store, partial(exists, store), keys))

@@ -18,13 +18,14 @@ from fedbucket.exchange.errors import (
     AlreadyExists,
     NotFound,
     ObjectTooLarge,
+    Refused,
     StoreError,
     StoreUnavailable,
     VersionMismatch,
 )
 from fedbucket.exchange.stores.network_faults import explain_network_fault
 from fedbucket.exchange.stores.parts import PART, Parts, Ranged, Upload, fill
-from fedbucket.exchange.stores.protocol import READ_LIMIT, ObjectInfo, Writer, check_key, check_prefix, is_key
+from fedbucket.exchange.stores.protocol import ANY_SIZE, READ_LIMIT, ObjectInfo, Writer, check_key, check_prefix, is_key
 from fedbucket.exchange.stores.retries import Fault, failure, with_retries
 
 _T = TypeVar("_T")
@@ -87,6 +88,7 @@ class CloudStore(ABC):
         self.url = f"{url}/{prefix}" if prefix else url
         self._root = f"{check_key(prefix)}/" if prefix else ""
         self._takes_any_name = False
+        self._real_folders: set[str] = set()  # seen to hold an object, and not only a console's folder marker
 
     def with_any_names(self) -> Self:
         """Return a view that also lists and reads objects whose names are not keys, such as a client's data."""
@@ -167,9 +169,13 @@ class CloudStore(ABC):
         return self._create_once(key, mark, lambda: self._put(name, bytes(data), mark)) or self.stat(key).version
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
+        with suppress(Refused, VersionMismatch):
+            content = self._retry(key, partial(self._fetch_whole, key, version, limit))
+            if content is not None:
+                return content
+        # An empty object has no range, and S3 may deny a read of a missing key. The metadata tell these cases apart.
         info = self._pinned(key, version)
-        if info.size > limit:
-            raise ObjectTooLarge(f"{key} in {self.url}: {info.size} bytes, the limit is {limit}")
+        self._check_size(key, info.size, limit)
         data = bytearray(info.size)
         self.read_into(key, 0, memoryview(data), info.version)
         return bytes(data)
@@ -223,7 +229,8 @@ class CloudStore(ABC):
     def folders(self) -> Iterator[str]:
         names = {self._key(folder).rstrip("/") for page in self._pages(self._root, "/") for folder in page.folders}
         for name in sorted(filter(is_key, names)):
-            if next(self._listed(f"{name}/"), None):
+            if name in self._real_folders or next(self._listed(f"{name}/"), None):
+                self._real_folders.add(name)
                 yield name
 
     def remove(self, key: str) -> None:
@@ -264,6 +271,24 @@ class CloudStore(ABC):
             raise
         if count != len(buffer):
             raise StoreError(f"{key} in {self.url}: ends before byte {offset + len(buffer)}")
+
+    def _fetch_whole(self, key: str, version: str | None, limit: int) -> bytes | None:
+        """Return an object in one request; None if the response does not state its size."""
+        wanted = "bytes=0-" if limit >= ANY_SIZE else f"bytes=0-{limit}"
+        with self._range(self._name(key), wanted, version) as response:
+            _, _, size = response.content_range.partition("/")
+            if not size.isdecimal() or int(size) == 0:
+                return None
+            self._check_size(key, int(size), limit)
+            content = bytearray(int(size))
+            received = fill(memoryview(content), 0, response, f"{key} in {self.url}")
+        if received != len(content):
+            raise StoreError(f"{key} in {self.url}: ends before byte {size}")
+        return bytes(content)
+
+    def _check_size(self, key: str, size: int, limit: int) -> None:
+        if size > limit:
+            raise ObjectTooLarge(f"{key} in {self.url}: {size} bytes, the limit is {limit}")
 
     def _fetch(self, key: str, offset: int, buffer: memoryview, version: str | None) -> int:
         wanted = f"{offset}-{offset + len(buffer) - 1}"

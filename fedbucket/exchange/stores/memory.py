@@ -1,7 +1,7 @@
 """`memory://`: an in-process bucket for tests and simulations, and the simplest implementation of the protocol."""
 
 import time
-from bisect import bisect_left, insort
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -42,6 +42,7 @@ class MemoryStore:
         self._clock = clock
         self._objects: dict[str, _Object] = {}
         self._keys: list[str] = []  # sorted, so that a listing visits only the keys that it returns
+        self._key_versions: list[str] = []  # in the order of the keys
         self._versions = 0
         self._lock = Lock()
 
@@ -81,11 +82,19 @@ class MemoryStore:
             raise StoreError(f"{key}: {size} bytes announced, {out.tell()} written")
         self.create(key, out.getvalue())
 
+    def list_versions(self, prefix: str) -> tuple[list[str], list[str]]:
+        """Return the sorted keys that start with `prefix`, and the version of each."""
+        check_prefix(prefix)
+        with self._lock:
+            start = bisect_left(self._keys, prefix)
+            end = bisect_left(self._keys, prefix + _LAST)
+            return self._keys[start:end], self._key_versions[start:end]
+
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         check_prefix(prefix)
         with self._lock:
             start, end = (bisect_left(self._keys, edge) for edge in (prefix, prefix + _LAST))
-            found = [(key, self._objects[key]) for key in self._keys[start:end] if is_key(key)]
+            found = [(key, self._objects[key]) for key in self._keys[start:end]]
         now = self._clock()
         for key, stored in found:
             yield ObjectInfo(key, len(stored.data), stored.version, stored.created, now)
@@ -107,14 +116,22 @@ class MemoryStore:
     def remove(self, key: str) -> None:
         with self._lock:
             if self._objects.pop(check_key(key), None) is not None:
-                del self._keys[bisect_left(self._keys, key)]
+                index = bisect_left(self._keys, key)
+                del self._keys[index]
+                del self._key_versions[index]
 
     def _put(self, key: str, data: bytes) -> str:
         self._versions += 1
-        if key not in self._objects:
-            insort(self._keys, key)
-        self._objects[key] = _Object(bytes(data), str(self._versions), self._clock())
-        return str(self._versions)
+        version = str(self._versions)
+        if is_key(key):  # other names are never listed
+            index = bisect_left(self._keys, key)
+            if key in self._objects:
+                self._key_versions[index] = version
+            else:
+                self._keys.insert(index, key)
+                self._key_versions.insert(index, version)
+        self._objects[key] = _Object(bytes(data), version, self._clock())
+        return version
 
     def _get(self, key: str, version: str | None) -> _Object:
         with self._lock:

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.exchange.stores import Readable
+from fedbucket.exchange.stores.cached import locate
 from fedbucket.exchange.weights.layout import (
     MAX_HEADER_BYTES,
     NUMPY_DTYPES,
@@ -86,7 +87,7 @@ def open_weights(
         NotFound, VersionMismatch: from the store.
         InvalidTensorFile: the header is invalid.
     """
-    info = store.stat(key)
+    info = locate(store, key)
     pinned = version or info.version
 
     def read(offset: int, count: int) -> bytes:

@@ -1,0 +1,16 @@
+"""Finding the newest model from a guess."""
+
+import pytest
+
+from fedbucket.exchange import keys
+from fedbucket.exchange.recent import find_newest_model_from
+from fedbucket.exchange.stores.memory import MemoryStore
+
+
+@pytest.mark.parametrize("federation", ["orchard", "valley.orchard"])
+def test_every_guess_finds_the_newest_model(federation):
+    store = MemoryStore(lambda: 0.0)
+    assert find_newest_model_from(store, federation, 0) is None
+    for newest in range(35):
+        store.create(str(keys.Model(federation, newest)), b"")
+        assert {find_newest_model_from(store, federation, guess) for guess in range(45)} == {newest}
