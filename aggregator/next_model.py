@@ -5,6 +5,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from fedbucket.aggregator.faults import excluded
@@ -28,6 +29,7 @@ from fedbucket.exchange.public import BASE, BEFORE, BUFFERS, DISPUTED, FINAL, fi
 from fedbucket.exchange.records import Cohort, Finished, Outcome, Pruned, StoredUpdate, Summary
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import Store, exists
+from fedbucket.exchange.stores.together import request_together
 from fedbucket.exchange.weights import layout
 from fedbucket.exchange.weights.file import WeightFile, digest, open_weights
 
@@ -165,7 +167,8 @@ def plan(
     alike: layout.TensorCache = {}
     model = open_model(store, settings.name, cohort.round, alike)
     before = _summary_before(store, settings.name, cohort.round)
-    members = [Member(member, open_member(store, member, alike, by_digest)) for member in cohort.members]
+    files = request_together(store, partial(open_member, store, alike=alike, by_digest=by_digest), cohort.members)
+    members = [Member(record, file) for record, file in zip(cohort.members, files, strict=True)]
     state = _last_state(store, settings, cohort.round, before)
     outcome = read_outcome(store, settings.name, cohort.round) if settings.secure_aggregation else None
     if too_long or (outcome is not None and outcome.void):

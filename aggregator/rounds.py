@@ -13,10 +13,11 @@ object already there continues with the existing one.
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from fedbucket.aggregator.best_model import find_best
 from fedbucket.aggregator.cohort import close, discard
+from fedbucket.aggregator.frozen import Frozen, find_frozen, freeze_record
 from fedbucket.aggregator.next_model import commit, make_finished, read_summary
 from fedbucket.aggregator.parallel import collect_failures, for_each
 from fedbucket.aggregator.read_cache import ReadCache
@@ -39,9 +40,11 @@ from fedbucket.exchange.public import (
     participants,
     read_settings,
 )
+from fedbucket.exchange.recent import ModelFinder, list_models_near
 from fedbucket.exchange.records import Cohort, Finished, Receipt, Rejection, Stop
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import ObjectInfo, Store, exists, put
+from fedbucket.exchange.stores.cached import ContentCache, StepView
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.exchange.triggers.steps import Step, Steps, take_step
 
@@ -59,8 +62,10 @@ class Parent:
             they aggregate the same round.
         workers: threads for validating an update or computing the mean.
         tickets: how many inboxes are written concurrently.
-        cache: this instance's read cache. Every receipt and every sweep needs all receipts of a round.
+        cache: this instance's parsed receipts and digests. Every receipt and sweep needs all receipts of a round.
         heartbeats: shows its consortiums that the parent runs, and with which version.
+        contents: the small objects that this instance has read or written.
+        models: finds the newest model for a sweep.
     """
 
     store: Store
@@ -70,10 +75,16 @@ class Parent:
     tickets: int = 1
     cache: ReadCache = field(default_factory=ReadCache)
     heartbeats: HeartbeatSender = field(default_factory=HeartbeatSender)
+    contents: ContentCache = field(default_factory=ContentCache)
+    models: ModelFinder = field(default_factory=ModelFinder)
+
+    def begin_step(self) -> "Parent":
+        """Return the parent for one step, in which it reads no object twice."""
+        return replace(self, store=StepView(self.store, self.contents))
 
 
 STEPS: Steps[Parent] = {
-    keys.Model: Step("publish", lambda parent, key, _: publish(parent, key.federation, key.round)),
+    keys.Model: Step("publish", lambda parent, key, _: publish(parent, key.federation, key.round, is_new=True)),
     keys.Answer: Step("record", lambda parent, key, _: record(parent, key)),
     keys.Receipt: Step("aggregate", lambda parent, key, event: aggregate(parent, key.federation, key.round, event.id)),
     keys.UnmaskAnswer: Step(
@@ -86,7 +97,7 @@ STEPS: Steps[Parent] = {
 
 def handle(parent: Parent, event: ObjectCreated) -> None:
     """Run the step that a new object in the parent bucket triggers. Most objects trigger none."""
-    take_step(STEPS, parent, event)
+    take_step(STEPS, parent.begin_step(), event)
 
 
 def start(store: Store, settings: FederationSettings, model: bytes) -> None:
@@ -111,13 +122,16 @@ def request_stop(store: Store, settings: FederationSettings) -> None:
         store.create(str(keys.Stop(settings.name)), stop.to_bytes())
 
 
-def publish(parent: Parent, federation: str, round_: int) -> None:
+def publish(parent: Parent, federation: str, round_: int, *, is_new: bool = False) -> None:
     """Send a ticket to every asked client that has an inbox. After the final model, write `finished.json` instead.
+
+    Args:
+        is_new: whether the round has probably just opened, so that its tickets need not be looked for first.
 
     Raises:
         ExceptionGroup: some inboxes failed; all others have their tickets.
     """
-    if exists(parent.store, str(keys.Model(federation, round_ + 1))):
+    if _is_committed(parent, federation, round_):
         return
     settings = read_settings(parent.store, federation)
     model = open_model(parent.store, federation, round_)
@@ -138,7 +152,7 @@ def publish(parent: Parent, federation: str, round_: int) -> None:
     def invite(client: str) -> None:
         with collect_failures(failures, f"while opening round {round_} of {federation} for {client}"):
             ticket = make_ticket(settings, round_, client, model_sha256, before if client in earlier else None)
-            send_ticket(parent.open_inbox(inboxes[client]), ticket, parent.cache)
+            send_ticket(parent.open_inbox(inboxes[client]), ticket, parent.cache, is_new=is_new)
 
     for_each(invite, inboxes, parent.tickets)
     if failures:
@@ -152,7 +166,7 @@ def record(parent: Parent, key: keys.Answer) -> None:
         log.warning("%s: %s is not on the roster", key, key.client)
         return
     receipt_key = str(keys.Receipt(key.federation, key.round, key.client))
-    if exists(parent.store, str(keys.Model(key.federation, key.round + 1))) or exists(parent.store, receipt_key):
+    if _is_committed(parent, key.federation, key.round) or exists(parent.store, receipt_key):
         return
     try:
         model = open_model(parent.store, key.federation, key.round)
@@ -179,13 +193,20 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> No
     Raises:
         CohortUnreadable: a frozen update is missing or changed.
     """
-    if exists(parent.store, str(keys.Model(federation, round_ + 1))):
+    models = list_models_near(parent.store, federation, round_ + 1)
+    if round_ + 1 in models:
         return
     settings = read_settings(parent.store, federation)
-    cohort = _freeze(parent, settings, round_, event_id)
-    if settings.secure_aggregation is not None:
-        cohort = _unmask(parent, settings, round_, cohort, event_id)
-    if cohort is not None:
+    opened = models.get(round_) or parent.store.stat(str(keys.Model(federation, round_)))
+    frozen = _freeze(parent, settings, round_, opened, event_id)
+    if frozen is None:
+        return
+    cohort = frozen.record
+    if settings.secure_aggregation is None:
+        must_aggregate = frozen.falls_to(event_id, parent.time_limit)
+    else:
+        must_aggregate = _unmask(parent, settings, frozen, event_id)
+    if must_aggregate:
         log.info("%s: round %d closes: aggregating %d updates", federation, round_, len(cohort.members))
         _publish_rejections(parent.store, cohort)
         if settings.study is not None and round_ + 1 < settings.total_rounds:
@@ -203,6 +224,7 @@ def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> N
     Raises:
         ExceptionGroup: some federations failed; all others were swept.
     """
+    parent = parent.begin_step()
     federations = list(parent.store.folders() if only is None else only)
     failures: list[Exception] = []
     for federation in federations:  # a consortium's studies are appended
@@ -215,6 +237,11 @@ def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> N
                 publish(parent, federation, newest)
     if failures:
         raise ExceptionGroup("sweep", failures)
+
+
+def _is_committed(parent: Parent, federation: str, round_: int) -> bool:
+    """Return whether the next model exists. Unlike a look for its key, a listing also locates the round's own model."""
+    return round_ + 1 in list_models_near(parent.store, federation, round_ + 1)
 
 
 def _log_ending(finished: Finished) -> None:
@@ -235,7 +262,7 @@ def _advance(parent: Parent, federation: str, event_id: str) -> list[str]:
     """Close the open round, or open a waiting study. For the name of a consortium, return its studies instead."""
     if exists(parent.store, str(keys.Finished(federation))):
         return []
-    if (round_ := newest_model(parent.store, federation)) is not None:
+    if (round_ := parent.models.find_newest(parent.store, federation)) is not None:
         _close_open_round(parent, federation, round_, event_id)
     elif keys.consortium_of(federation) is None:
         _send_heartbeat(parent, federation)
@@ -271,7 +298,7 @@ def _newest_if_unfinished(parent: Parent, federation: str) -> int | None:
     """Return the number of the newest model; None before the first model, and once `finished.json` exists."""
     if exists(parent.store, str(keys.Finished(federation))):
         return None
-    return newest_model(parent.store, federation)
+    return parent.models.find_newest(parent.store, federation)
 
 
 def _record_missing(parent: Parent, federation: str, client: str, round_: int) -> None:
@@ -282,34 +309,45 @@ def _record_missing(parent: Parent, federation: str, client: str, round_: int) -
             return
 
 
-def _freeze(parent: Parent, settings: FederationSettings, round_: int, event_id: str) -> Cohort | None:
-    """Return the cohort that this call must aggregate; None if the round stays open or another call has it."""
+def _freeze(
+    parent: Parent, settings: FederationSettings, round_: int, opened: ObjectInfo, event_id: str
+) -> Frozen[Cohort] | None:
+    """Return the round's cohort, and freeze it first if the round can close; None while the round stays open.
+
+    Args:
+        opened: the metadata of the round's model, whose age is the round's.
+    """
     key = str(keys.Cohort(settings.name, round_))
-    if not exists(parent.store, key):
-        opened = parent.store.stat(str(keys.Model(settings.name, round_)))
-        # If the store's clock was set back by more than a deadline, treat the round as overdue.
-        is_far_ahead = opened.created - opened.now > settings.round.deadline
-        age = settings.longest_wait if is_far_ahead else opened.age
-        asked = participants(parent.store, settings, round_)
-        receipts = _receipts(parent, settings, round_)
-        if settings.study and record_departures(parent.store, settings.name, round_, {*asked} - {*receipts}):
-            receipts = _receipts(parent, settings, round_)
-        cohort = close(settings, round_, asked, receipts, age, event_id)
-        if settings.study is not None and (cohort is None or cohort.void):
-            overdue = cohort.absent if cohort and age >= settings.longest_wait else ()
-            abandon_if_blocked(parent.store, settings, round_, overdue)
-        if stop := _read_stop(parent.store, settings.name):
-            cohort = discard(settings, round_, asked, receipts, event_id, abandoned=bool(stop.missing))
-        if cohort is None:
-            if age >= settings.round.deadline:
-                log.warning("%s: round %d is past its deadline, without its quorum", settings.name, round_)
-            return None
-        with suppress(AlreadyExists):  # the first cohort wins
-            parent.store.create(key, cohort.to_bytes())
-    frozen = Cohort.from_bytes(parent.store.read(key), key)
-    if frozen.frozen_by == event_id or not parent.store.stat(key).is_younger_than(parent.time_limit):
+    frozen = find_frozen(parent.store, key, Cohort)
+    if frozen is not None:
         return frozen
-    return None
+    cohort = _choose_cohort(parent, settings, round_, opened, event_id)
+    if cohort is None:
+        return None
+    return freeze_record(parent.store, key, cohort)
+
+
+def _choose_cohort(
+    parent: Parent, settings: FederationSettings, round_: int, opened: ObjectInfo, event_id: str
+) -> Cohort | None:
+    """Return the cohort with which the round can close now; None while it stays open."""
+    # If the store's clock was set back by more than a deadline, treat the round as overdue.
+    is_far_ahead = opened.created - opened.now > settings.round.deadline
+    age = settings.longest_wait if is_far_ahead else opened.age
+    asked = participants(parent.store, settings, round_)
+    receipts = _receipts(parent, settings, round_)
+    if settings.study and record_departures(parent.store, settings.name, round_, {*asked} - {*receipts}):
+        receipts = _receipts(parent, settings, round_)
+    cohort = close(settings, round_, asked, receipts, age, event_id)
+    if settings.study is not None and (cohort is None or cohort.void):
+        overdue = cohort.absent if cohort and age >= settings.longest_wait else ()
+        abandon_if_blocked(parent.store, settings, round_, overdue)
+    stop = _read_stop(parent.store, settings.name)
+    if stop is not None:
+        return discard(settings, round_, asked, receipts, event_id, abandoned=bool(stop.missing))
+    if cohort is None and age >= settings.round.deadline:
+        log.warning("%s: round %d is past its deadline, without its quorum", settings.name, round_)
+    return cohort
 
 
 def _read_stop(store: Store, federation: str) -> Stop | None:
@@ -319,34 +357,30 @@ def _read_stop(store: Store, federation: str) -> Stop | None:
     return find(store, str(keys.Stop(federation)), Stop)
 
 
-def _unmask(
-    parent: Parent, settings: FederationSettings, round_: int, frozen: Cohort | None, event_id: str
-) -> Cohort | None:
-    """Return the cohort if its unmasking outcome is decided and this call must aggregate it; otherwise None.
+def _unmask(parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort], event_id: str) -> bool:
+    """Return whether the cohort's unmasking outcome is decided and this call must aggregate it.
 
-    Args:
-        frozen: the cohort, if this call froze it or the call that did has timed out. In that case, this call also sends
-            the unmasking requests.
+    Until then, the call to which the cohort falls sends the unmasking requests.
     """
     from fedbucket.aggregator.unmasking import (  # imported lazily: needs the extra "secure"
-        decide_outcome,
+        freeze_outcome,
         send_requests,
     )
 
-    key = str(keys.Cohort(settings.name, round_))
-    if frozen is None and not exists(parent.store, key):
-        return None
-    cohort = frozen or Cohort.from_bytes(parent.store.read(key), key)
-    outcome = decide_outcome(parent.store, settings, cohort, event_id, parent.cache)
+    cohort = frozen.record
+    decided = freeze_outcome(parent.store, settings, frozen, event_id, parent.cache)
+    outcome = decided.record if decided else None
     if settings.study is not None and not cohort.stopped and (outcome is None or outcome.void_because == "answers"):
         silent = sorted(set(settings.roster) - set(outcome.answers)) if outcome else []
-        abandon_if_blocked(parent.store, settings, round_, silent)
-    if outcome is None:
-        if frozen is not None:  # after deciding, so that a failing inbox cannot keep the round open
-            send_requests(parent.store, parent.open_inbox, settings, cohort, parent.cache, parent.tickets)
-        return None
-    info = parent.store.stat(str(keys.Outcome(settings.name, round_)))
-    return cohort if outcome.frozen_by == event_id or not info.is_younger_than(parent.time_limit) else None
+        abandon_if_blocked(parent.store, settings, cohort.round, silent)
+    if decided is not None:
+        return decided.falls_to(event_id, parent.time_limit)
+    # Requests follow the decision, so that a failing inbox cannot keep the round open.
+    if frozen.falls_to(event_id, parent.time_limit):
+        send_requests(
+            parent.store, parent.open_inbox, settings, cohort, parent.cache, parent.tickets, is_first=frozen.is_new
+        )
+    return False
 
 
 def _receipts(parent: Parent, settings: FederationSettings, round_: int) -> dict[str, Receipt]:

@@ -22,13 +22,19 @@ def make_ticket(
     )
 
 
-def send_ticket(inbox: Store, ticket: Ticket, cache: ReadCache) -> None:
+def send_ticket(inbox: Store, ticket: Ticket, cache: ReadCache, *, is_new: bool = False) -> None:
     """Create a ticket, or check that the existing one is the same. Its content is read only once.
+
+    Args:
+        is_new: whether it probably does not exist, so that creating it is tried first.
 
     Raises:
         DifferentContent: a different ticket exists.
     """
     key, data = str(keys.Ticket(ticket.federation, ticket.round)), ticket.to_bytes()
+    if is_new:
+        put(inbox, key, data)
+        return
     try:
         version = inbox.stat(key).version
     except NotFound:

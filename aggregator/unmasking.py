@@ -5,25 +5,28 @@ and gets back shares of the masks that did not cancel. The reconstructed secrets
 model is a function of the cohort and the outcome, whatever happens to the answers later.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 
 from fedbucket.aggregator.faults import add_faults, disputes_of, excluded
+from fedbucket.aggregator.frozen import Frozen, find_frozen, freeze_record
 from fedbucket.aggregator.next_model import open_member, read_last_outcome
 from fedbucket.aggregator.parallel import collect_failures, for_each
 from fedbucket.aggregator.read_cache import ReadCache
 from fedbucket.aggregator.shares import Unmasking
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import AlreadyExists, InvalidDocument, NotFound, ObjectTooLarge, Refused
+from fedbucket.exchange.errors import InvalidDocument, NotFound, ObjectTooLarge, Refused
 from fedbucket.exchange.masking.numbers import secure_aggregation, threshold
 from fedbucket.exchange.masking.streams import OWN, PAIR
 from fedbucket.exchange.public import is_stopped, masking_context, open_model
-from fedbucket.exchange.records import Cohort, NoSum, Outcome, Shares, UnmaskAnswer, UnmaskTicket
+from fedbucket.exchange.records import Cohort, NoSum, Outcome, Shares, UnmaskAnswer, UnmaskRequest, UnmaskTicket
 from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store, exists, put
+from fedbucket.exchange.stores import Store, put
+from fedbucket.exchange.stores.together import AT_ONCE, request_together
 
 _SHARE_CHARACTERS = 256  # upper bound per share in an answer: an id, 64 digits and JSON syntax
 
@@ -51,20 +54,23 @@ def send_requests(
     cohort: Cohort,
     cache: ReadCache,
     at_once: int,
+    *,
+    is_first: bool = False,
 ) -> None:
     """Publish each client's unmasking request, and send a ticket to those that have an inbox.
 
     Args:
         cache: records the requests and tickets that exist, because every answer repeats this call.
         at_once: how many inboxes are written concurrently.
+        is_first: whether this call has just frozen the cohort, so that no request needs to be looked for.
 
     Raises:
         ExceptionGroup: some inboxes failed; all others have their tickets.
     """
     request_keys = {client: str(keys.UnmaskRequest(settings.name, client, cohort.round)) for client in settings.roster}
-    if missing := [client for client, key in request_keys.items() if not _exists_cached(store, cache, key)]:
-        for request in open_unmasking(store, settings, cohort, cache).requests(missing):
-            put(store, request_keys[request.client], request.to_bytes())
+    missing = [client for client, key in request_keys.items() if is_first or not _exists_cached(store, cache, key)]
+    if missing:
+        _publish_requests(store, open_unmasking(store, settings, cohort, cache).requests(missing))
     inboxes = {entry.id: entry.inbox for entry in settings.client if entry.inbox is not None}
     failures: list[Exception] = []
 
@@ -78,6 +84,17 @@ def send_requests(
         raise ExceptionGroup(f"{settings.name}: round {cohort.round}: {len(failures)} clients were not asked", failures)
 
 
+def _publish_requests(store: Store, requests: Iterator[UnmaskRequest]) -> None:
+    """Create the requests in batches, because those of many clients do not fit into memory together."""
+
+    def publish(request: UnmaskRequest) -> None:
+        key = keys.UnmaskRequest(request.federation, request.client, request.round)
+        put(store, str(key), request.to_bytes())
+
+    while batch := list(islice(requests, AT_ONCE)):
+        request_together(store, publish, batch)
+
+
 def decide_outcome(
     store: Store, settings: FederationSettings, cohort: Cohort, event_id: str, cache: ReadCache
 ) -> Outcome | None:
@@ -86,31 +103,39 @@ def decide_outcome(
     Args:
         cache: records the answers that exist. Each answer triggers this call, and most do not decide the round.
     """
-    key = str(keys.Outcome(settings.name, cohort.round))
-    if not exists(store, key):
-        before = read_last_outcome(store, settings, cohort.round)
-        outcome = _decide(store, settings, cohort, before, event_id, cache)
-        if outcome is None:
-            return None
-        with suppress(AlreadyExists):  # the first outcome wins
-            store.create(key, outcome.to_bytes())
-    return Outcome.from_bytes(store.read(key), key)
+    frozen = Frozen(cohort, store.stat(str(keys.Cohort(settings.name, cohort.round))))
+    decided = freeze_outcome(store, settings, frozen, event_id, cache)
+    return decided.record if decided else None
+
+
+def freeze_outcome(
+    store: Store, settings: FederationSettings, frozen: Frozen[Cohort], event_id: str, cache: ReadCache
+) -> Frozen[Outcome] | None:
+    """As `decide_outcome`, for a caller that has the cohort's age and needs the outcome's."""
+    key = str(keys.Outcome(settings.name, frozen.record.round))
+    if not frozen.is_new:
+        decided = find_frozen(store, key, Outcome)
+        if decided is not None:
+            return decided
+    outcome = _decide(store, settings, frozen, event_id, cache)
+    if outcome is None:
+        return None
+    return freeze_record(store, key, outcome)
 
 
 def _decide(
-    store: Store, settings: FederationSettings, cohort: Cohort, before: Outcome | None, event_id: str, cache: ReadCache
+    store: Store, settings: FederationSettings, frozen: Frozen[Cohort], event_id: str, cache: ReadCache
 ) -> Outcome | None:
-    """Compute the round's outcome; None while answers may still come.
-
-    Args:
-        before: the previous round's outcome; None for round 0.
-    """
+    """Compute the round's outcome; None while answers may still come."""
+    cohort = frozen.record
     if not cohort.members:
-        return outcome_without_quorum(settings, cohort, before, event_id)
-    asked, t = clients_to_ask(settings, before), threshold(settings)
-    frozen = store.stat(str(keys.Cohort(settings.name, cohort.round)))
+        return outcome_without_quorum(settings, cohort, read_last_outcome(store, settings, cohort.round), event_id)
     late = not frozen.is_younger_than(unmask_deadline(store, settings))
-    if not late and not _has_enough_answers(store, cohort, asked, t, cache):
+    if not late and not _has_enough_answers(store, settings, cohort, settings.roster, cache):
+        return None  # most calls end here, before they have read who is excluded
+    before = read_last_outcome(store, settings, cohort.round)
+    asked = clients_to_ask(settings, before)
+    if not late and not _has_enough_answers(store, settings, cohort, asked, cache):
         return None
     answers = read_answers(store, settings, cohort, asked)
     unmasking = open_unmasking(store, settings, cohort, cache)
@@ -191,8 +216,7 @@ def read_answers(
     """
     found: dict[str, tuple[UnmaskAnswer, str] | None] = {}
     unreadable: list[Refused] = []
-    # Bounds the memory that a client can make the parent use.
-    limit = _SHARE_CHARACTERS * (len(settings.client) + 2) ** 2
+    limit = _answer_limit(settings)
     for client in asked:
         key = keys.UnmaskAnswer(cohort.federation, client, cohort.round)
         try:
@@ -222,18 +246,34 @@ def open_unmasking(
         cache: caches the model's digest.
         by_digest: as for `open_member`.
     """
-    files = [open_member(store, member, by_digest=by_digest) for member in cohort.members]
+    files = request_together(store, partial(open_member, store, by_digest=by_digest), cohort.members)
     model_sha256 = cache.digest(open_model(store, settings.name, cohort.round))
     return Unmasking(settings, cohort, files, model_sha256, masking_context(store, settings))
 
 
-def _has_enough_answers(store: Store, cohort: Cohort, asked: Sequence[str], t: int, cache: ReadCache) -> bool:
+def _answer_limit(settings: FederationSettings) -> int:
+    """Return the largest size of an answer in bytes, which bounds the memory that a client can make the parent use."""
+    return _SHARE_CHARACTERS * (len(settings.client) + 2) ** 2
+
+
+def _has_enough_answers(
+    store: Store, settings: FederationSettings, cohort: Cohort, asked: Sequence[str], cache: ReadCache
+) -> bool:
     """Return whether at least t answers exist. The search stops once too many are missing."""
+
+    def download(key: str) -> None:
+        """Raise NotFound for a missing answer. The step keeps an existing one for `read_answers`, which judges it."""
+        with suppress(Refused, ObjectTooLarge):
+            store.read(key, limit=_answer_limit(settings))
+
     missing = 0
     for client in asked:
-        with suppress(Refused):  # it exists; `read_answers` decides who is to blame that it is unreadable
-            missing += not _exists_cached(store, cache, str(keys.UnmaskAnswer(cohort.federation, client, cohort.round)))
-        if missing > len(asked) - t:
+        key = str(keys.UnmaskAnswer(cohort.federation, client, cohort.round))
+        try:
+            cache.find(store.url, key, "", partial(download, key))
+        except NotFound:
+            missing += 1
+        if missing > len(asked) - threshold(settings):
             return False
     return True
 

@@ -28,7 +28,11 @@ class Attempt(Document):
 
 def begin_attempt(state: Store, federation: str, round_: int) -> None:
     """Record that a training attempt has started."""
-    _mark(state, federation, round_, failed=None)
+    first = Attempt(federation=federation, round=round_, number=0)
+    try:  # most rounds need one attempt, and then no listing
+        state.create(str(keys.Attempt(federation, round_, 0)), first.to_bytes())
+    except AlreadyExists:
+        _mark(state, federation, round_, failed=None)
 
 
 def has_failed(state: Store, federation: str, round_: int) -> bool:
@@ -63,7 +67,7 @@ def attempting(state: Store, federation: str, round_: int, time_limit: float) ->
     def renew() -> None:
         while not over.wait(time_limit / 2):
             try:
-                begin_attempt(state, federation, round_)
+                _mark(state, federation, round_, failed=None)
             except StoreError as error:
                 log.warning("%s: round %d: could not record the start of this attempt: %s", federation, round_, error)
 

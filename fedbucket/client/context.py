@@ -1,7 +1,7 @@
 """The settings, stores and injected functions with which a client answers rounds."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -13,8 +13,10 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import (
     SettingsError,
 )
+from fedbucket.exchange.recent import ModelFinder
 from fedbucket.exchange.settings import Agreement, ClientSettings
 from fedbucket.exchange.stores import PrunableStore, Store
+from fedbucket.exchange.stores.cached import ContentCache, StepView
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -70,6 +72,8 @@ class Client:
             releases of a federation with `trainer = "external"`, and it makes no others.
         downloaded_model: the round's global model, if the caller has read it already.
         on_release: called when this process, and no other, has stored a round's release.
+        contents: the small objects that this instance has read or written.
+        models: finds the newest model for a sweep.
     """
 
     settings: ClientSettings
@@ -88,6 +92,13 @@ class Client:
     has_external_weights: bool = False
     downloaded_model: bytes | None = None
     on_release: Callable[[keys.Release], None] = lambda _: None
+    contents: ContentCache = field(default_factory=ContentCache)
+    models: ModelFinder = field(default_factory=ModelFinder)
+
+    def begin_step(self, agreement: Agreement) -> "tuple[Client, Store]":
+        """Return the client and an agreement's parent bucket for one step, in which no object is read twice."""
+        client = replace(self, state=StepView(self.state, self.contents), known_entries=self.entries)
+        return client, StepView(self.open_parent(agreement), self.contents)
 
     @cached_property
     def entries(self) -> Entries:

@@ -2,6 +2,7 @@
 
 import logging
 from contextlib import suppress
+from dataclasses import replace
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.attempts import attempting
@@ -10,7 +11,7 @@ from fedbucket.client.context import Client
 from fedbucket.client.ledger.forecast import describe_shortfall
 from fedbucket.client.ledger.holdout_rules import note_disjoint_sets
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.client.ledger.releases import check_releases, record_release
+from fedbucket.client.ledger.releases import record_release, snapshot_checked_ledgers
 from fedbucket.client.ledger.round_account import RoundAccount
 from fedbucket.client.ledger.without_dp import has_begun_earlier, record_without_dp
 from fedbucket.client.privacy.mechanisms import mechanism_of
@@ -29,7 +30,7 @@ from fedbucket.exchange.errors import (
 )
 from fedbucket.exchange.records import Withdrawal
 from fedbucket.exchange.settings import Agreement, FederationSettings
-from fedbucket.exchange.stores import ANY_SIZE, Store, exists
+from fedbucket.exchange.stores import ANY_SIZE, Store
 from fedbucket.exchange.weights import layout
 
 log = logging.getLogger(__name__)
@@ -37,12 +38,13 @@ log = logging.getLogger(__name__)
 
 def find_release(client: Client, settings: FederationSettings, round_: int) -> tuple[keys.Release, bytes] | None:
     """Return the round's stored release, or None; raises LedgerError if it does not match its charge."""
+    stored = {info.key for info in client.state.list(keys.Release.prefix(federation=settings.name, round=round_))}
     for release in (keys.Release(settings.name, round_), keys.Release(settings.name, round_, withdrawn=True)):
-        if exists(client.state, str(release)):
+        if str(release) in stored:
             data = client.state.read(str(release), limit=ANY_SIZE)
             if not release.withdrawn and settings.guarantee is not None:
-                check_releases(client.state, client.entries)
-                record_release(Ledger(client.state, client.settings.dataset, client.entries), release, data)
+                snapshot = snapshot_checked_ledgers(client.state, client.entries)
+                record_release(Ledger(client.state, client.settings.dataset, client.entries, snapshot), release, data)
             return release, data
     return None
 
@@ -81,18 +83,20 @@ def compute_release(
     account = None
     if mechanism:
         account = RoundAccount(client.settings, client.state, settings, round_, mechanism, client.entries)
+        if client.study is not None:
+            account = replace(account, check_consortiums=client.study.check_ledger)
+    is_trainer = settings.is_external == client.has_external_weights
     has_minimum = settings.sends_exact_sums and client.settings.min_rows is not None
     began_earlier = has_minimum and has_begun_earlier(client.state, client.settings.dataset, settings.name)
     try:
         is_first = round_ == 0
         if account:
-            if client.study is not None:
-                client.study.check_ledger()
-            account.check(parent)  # before training, so that no work is wasted on an impossible release
-        if settings.is_external != client.has_external_weights:
+            # Before training, so that no work is wasted on an impossible release.
+            account.check(parent, charge_follows=is_trainer)
+        if not is_trainer:
             return None
         if account:
-            is_first = _check_first_charge(client, settings, round_)
+            is_first = _check_first_charge(client, settings, round_, account)
         model = client.downloaded_model or _read_model(parent, settings.name, round_, model_sha256)
         if mechanism:
             mechanism.refuse_impossible_release(layout.load(model))
@@ -135,13 +139,17 @@ def _require_same_table(settings: FederationSettings, before: str, now: str) -> 
         raise TableChanged(f"another table was confirmed for {settings.name} during training, which starts again")
 
 
-def _check_first_charge(client: Client, settings: FederationSettings, round_: int) -> bool:
+def _check_first_charge(client: Client, settings: FederationSettings, round_: int, account: RoundAccount) -> bool:
     """Return whether the federation has no charge yet; if so, warn if the budget cannot pay for its other rounds."""
-    genesis, charges, _ = Ledger(client.state, client.settings.dataset, client.entries).read()
-    is_first = all(charge.settings_sha256 != settings.sha256 for charge in charges)
-    if is_first and (shortfall := describe_shortfall(client.settings, settings, genesis, charges, round_)):
+    if settings.sha256 in account.chain().costs:
+        return False
+    chain = Ledger(client.state, client.settings.dataset, client.entries).chain()  # another process may have charged
+    if settings.sha256 in chain.costs:
+        return False
+    shortfall = describe_shortfall(client.settings, settings, chain.genesis, list(chain.charges.values()), round_)
+    if shortfall:
         log.warning("%s: %s", settings.name, shortfall)
-    return is_first
+    return True
 
 
 def _make_masker(

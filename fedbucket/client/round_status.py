@@ -7,13 +7,12 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.public import (
     disputed,
     final_reason,
-    is_stopped,
-    newest_model,
     open_model,
     participants,
 )
+from fedbucket.exchange.recent import find_newest_model_from
 from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store, exists
+from fedbucket.exchange.stores import Store, any_exists, exists
 
 log = logging.getLogger(__name__)
 
@@ -24,15 +23,18 @@ def is_round_open(client: Client, parent: Store, settings: FederationSettings, r
     That requires that its model is the newest and not the final one, that no cohort waits for unmasking, that the round
     asks this client, that the approval is in force, and that the parent has not requested a stop.
     """
-    if newest_model(parent, settings.name) != round_ or exists(parent, str(keys.Finished(settings.name))):
-        return False
-    if settings.secure_aggregation is not None and is_asked_to_unmask(client, parent, settings.name, round_):
+    if find_newest_model_from(parent, settings.name, round_) != round_:
         return False
     if client.study is not None and not client.study.is_approved():
         return False
     if client.settings.id not in participants(parent, settings, round_):
         return False
-    return final_reason(open_model(parent, settings.name, round_)) is None and not is_stopped(parent, settings.name)
+    if final_reason(open_model(parent, settings.name, round_)) is not None:
+        return False
+    closing_keys = [str(keys.Finished(settings.name)), str(keys.Stop(settings.name))]
+    if settings.secure_aggregation is not None:
+        closing_keys.append(str(keys.UnmaskRequest(settings.name, client.settings.id, round_)))
+    return not any_exists(parent, closing_keys)
 
 
 def is_beyond_approval(client: Client, round_: int) -> bool:

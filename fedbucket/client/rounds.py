@@ -28,11 +28,12 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import (
     ConsentRefused,
     FedbucketError,
+    NotFound,
 )
 from fedbucket.exchange.public import (
-    newest_model,
     read_settings,
 )
+from fedbucket.exchange.recent import find_newest_model_from
 from fedbucket.exchange.records import Ticket, UnmaskRequest
 from fedbucket.exchange.settings import Agreement
 from fedbucket.exchange.stores import exists, put
@@ -78,7 +79,7 @@ def train(
         TrainingPaused: the time is nearly up; the next invocation resumes from the saved checkpoint.
     """
     begun = client.pace.clock() if begun is None else begun
-    parent = client.open_parent(consent.agreed(client.settings, federation))
+    client, parent = client.begin_step(consent.agreed(client.settings, federation))
     settings = read_settings(parent, federation)
     agreement = consent.check(client.settings, federation, settings)
     if not is_round_open(client, parent, settings, round_) or exists(
@@ -119,17 +120,21 @@ def unmask(client: Client, federation: str, round_: int) -> keys.UnmaskAnswer | 
     """
     from fedbucket.client.masking.unmasking import answer  # imported lazily: needs the extra "secure"
 
-    parent = client.open_parent(consent.agreed(client.settings, federation))
+    client, parent = client.begin_step(consent.agreed(client.settings, federation))
     asked = keys.UnmaskRequest(federation, client.settings.id, round_)
     given = keys.UnmaskAnswer(federation, client.settings.id, round_)
-    if newest_model(parent, federation) != round_ or not exists(parent, str(asked)) or exists(parent, str(given)):
+    if find_newest_model_from(parent, federation, round_) != round_ or exists(parent, str(given)):
+        return None
+    try:
+        content = parent.read(str(asked))
+    except NotFound:
         return None
     settings = read_settings(parent, federation)
     agreement = consent.check(client.settings, federation, settings)
     consent.check_round(client.settings, settings, round_)
     if client.study is not None:
         client.study.check_table()
-    request = UnmaskRequest.from_bytes(parent.read(str(asked)), str(asked))
+    request = UnmaskRequest.from_bytes(content, str(asked))
     if (meant := keys.UnmaskRequest(request.federation, request.client, request.round)) != asked:
         raise ConsentRefused(f"{asked} in {parent.url} asks for {meant}; {client.settings.id} refuses to reveal shares")
     put(parent, str(given), answer(client, parent, agreement, settings, request))
@@ -165,7 +170,9 @@ def sweep_federation(
         logs_waiting: whether to log that a recent attempt prevents another.
     """
     parent, federation = client.open_parent(agreement), agreement.federation
-    newest = None if exists(parent, str(keys.Finished(federation))) else newest_model(parent, federation)
+    if exists(parent, str(keys.Finished(federation))):
+        return None
+    newest = client.models.find_newest(parent, federation)
     if newest is None:
         return None
     if agreement.key is not None and is_asked_to_unmask(client, parent, federation, newest):

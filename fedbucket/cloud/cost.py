@@ -16,14 +16,47 @@ CloudName = Literal["gcp", "azure"]
 Dollars = Annotated[float, Field(ge=0)]
 Counts = Mapping[str, float]
 
-ROUND: Counts = {"create": 3, "list": 1, "read": 23}
+ROUND: Counts = {"create": 3, "list": 2, "read": 8}
 """Requests of a round to the parent bucket, whoever answers; tests/cloud/test_cost.py counts them."""
-ANSWER: Counts = {"create": 2, "list": 2, "read": 37}
+ANSWER: Counts = {"create": 2, "list": 4, "read": 16}
 """The same for each client that answers."""
-OWN: Counts = {"create": 3, "list": 1, "read": 11}
+OWN: Counts = {"create": 3, "list": 1, "read": 5}
 """Requests of a round to the buckets of a client that answers."""
-IDLE: Mapping[str, Counts] = {"parent": {"list": 3, "read": 2}, "client": {"list": 1, "read": 1}}
+IDLE: Mapping[str, Counts] = {"parent": {"list": 3, "read": 1}, "client": {"list": 1, "read": 1}}
 """Requests of a timer's firing that finds a finished federation: as the benchmarks page has them, and the doctor's."""
+
+
+@dataclass(frozen=True)
+class Requests:
+    """The requests of one kind of round, divided as `ROUND`, `ANSWER` and `OWN` are."""
+
+    round: Counts
+    answer: Counts
+    own: Counts
+
+
+REQUESTS: Mapping[tuple[bool, bool], Requests] = {
+    (False, False): Requests(ROUND, ANSWER, OWN),
+    (True, False): Requests(
+        round={"create": 3, "list": 2, "read": 7},
+        answer={"create": 2, "list": 5, "read": 13},
+        own={"create": 5, "list": 4, "read": 4},
+    ),
+    (False, True): Requests(
+        round={"create": 4, "list": 2, "read": 9},
+        answer={"create": 4, "list": 6, "read": 24},
+        own={"create": 6, "list": 2, "read": 8},
+    ),
+    (True, True): Requests(
+        round={"create": 4, "list": 2, "read": 9},
+        answer={"create": 4, "list": 7, "read": 24},
+        own={"create": 8, "list": 7, "read": 5},
+    ),
+}
+"""By whether a round has differential privacy, and whether it has secure aggregation.
+
+Rounds with either are counted on warm instances, because a cold one reads a ledger of unknown length.
+"""
 
 _FIRINGS = 4464  # of a timer in a month of 31 days: one every ten minutes
 _MINUTES = 31 * 24 * 60  # of the same month
@@ -35,7 +68,7 @@ LEFT_OUT = (
     "storage, including old object versions",
     "free allowances",
     "reads by timer invocations while a round is open",
-    "additional reads of models larger than a few MB",
+    "additional reads of models larger than 1 MB",
     "traffic between regions of one cloud",
     "cold starts, and cloud processors that are slower than this run's",
 )
@@ -146,7 +179,10 @@ def of_a_round(
         raise SettingsError(run, ["has no counts of its rounds: `fedbucket cost` needs at least one round that closed"])
     inboxes = {entry["id"]: entry.get("inbox") or "" for entry in found.summary["settings"]["client"]}
     clouds = {client: cloud_of(inbox, clients) for client, inbox in inboxes.items()}
-    total = _Total(prices, parent, clouds, timed=is_timed(found), job=job)
+    settings = found.summary["settings"]
+    is_private = settings.get("privacy", {}).get("mechanism", "none") != "none"
+    is_masked = settings.get("secure_aggregation") is not None
+    total = _Total(prices, parent, clouds, REQUESTS[is_private, is_masked], timed=is_timed(found), job=job)
     for line in found.rounds:
         total.add(line)
     yield from total.items(len(found.rounds))
@@ -172,8 +208,15 @@ class _Total:
     """Adds up rounds, by (payer, what): how much, and dollars."""
 
     def __init__(
-        self, prices: Prices, parent: CloudName, clouds: Mapping[str, CloudName], timed: bool, job: Job | None
+        self,
+        prices: Prices,
+        parent: CloudName,
+        clouds: Mapping[str, CloudName],
+        requests: Requests,
+        timed: bool,
+        job: Job | None,
     ) -> None:
+        self._requests = requests
         self._job, self._price_job = job, prices.price_job
         self._parent, self._clouds, self._timed = parent, clouds, timed
         self._prices: Mapping[str, Cloud] = {"gcp": prices.gcp, "azure": prices.azure}
@@ -184,11 +227,11 @@ class _Total:
         home = self._prices[self._parent]
         uploaded = [*line["cohort"], *line["left_out"], *line["rejected"]]
         answered = [*uploaded, *line["withdrawn"]]
-        asked = {kind: ROUND[kind] + len(answered) * ANSWER[kind] for kind in ROUND}
+        asked = {kind: self._requests.round[kind] + len(answered) * self._requests.answer[kind] for kind in ROUND}
         self._note("parent", "requests", "", sum(asked.values()), home.requests(asked))
         for client in answered:
             cloud = self._prices[self._clouds[client]]
-            self._note("clients", "requests", "", sum(OWN.values()), cloud.requests(OWN))
+            self._note("clients", "requests", "", sum(self._requests.own.values()), cloud.requests(self._requests.own))
         for client in uploaded:
             if (there := self._clouds[client]) != self._parent:
                 down, up = (line["bytes"][way] / len(uploaded) / _GB for way in ("model_down", "updates_up"))

@@ -38,7 +38,7 @@ from fedbucket.exchange.errors import (
     StoreUnavailable,
     TaskError,
 )
-from fedbucket.exchange.public import newest_model, read_rejections, read_settings
+from fedbucket.exchange.public import read_rejections, read_settings
 from fedbucket.exchange.records import Best, Finished
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.stores import ANY_SIZE, Store, exists
@@ -284,7 +284,8 @@ class Connection:
             return None
 
     def _sweep(self, client: Client) -> int | None:
-        number = newest_model(self._parent, self.study)  # first, so that the sweep has checked any round it returns
+        # First, so that the sweep has checked any round that is returned.
+        number = client.models.find_newest(self._parent, self.study)
         answer = rounds.sweep_federation(client, agreed(client.settings, self.study))
         if isinstance(answer, keys.UnmaskAnswer):
             self._report(f"{self._name_round(answer.round)}: answered the request to unmask the sum")

@@ -24,6 +24,7 @@ from fedbucket.client.studies.tasks import list_approvable_files
 from fedbucket.deployment.readiness import check_header
 from fedbucket.deployment.sites import SiteUpdates, has_encoder_libraries, load_encoder
 from fedbucket.deployment.table_copies import delete_unused_copies
+from fedbucket.exchange import keys
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.probing import ProbeResponder
 from fedbucket.exchange.settings import Agreement, ClientSettings, client_from_environment
@@ -203,7 +204,8 @@ def _with_clean_up(handlers: Side, clean_up: Callable[[], None]) -> Side:
     """Clean up in both handlers, because events and the timer may run on different instances."""
 
     def handle(event: ObjectCreated) -> None:
-        clean_up()  # first: it makes room for this study's table
+        if not isinstance(keys.parse(event.key), keys.UnmaskTicket):  # unmasking reads no table
+            clean_up()  # first: it makes room for this study's table
         handlers.handle(event)
 
     def sweep(firing: str) -> None:

@@ -76,11 +76,16 @@ def _is_running(client: Client, member: "Member | None", study: str) -> bool:
 
 def _list_tables_of_studies(member: "Member") -> Iterator[str]:
     """Yield the `data` of each study whose approval is in force."""
-    from fedbucket.client.studies.approvals import find_approval, has_ended  # these need the extra "secure"
+    from fedbucket.client.studies.approvals import (
+        drop_closed_studies,
+        find_approval,
+        has_ended,
+    )  # these need the extra "secure"
     from fedbucket.client.studies.copies import read_copied_proposal
 
     for membership in member.client.settings.consortium:
-        for study in list_studies(member.state, membership.name):
+        studies = list_studies(member.state, membership.name)
+        for study in drop_closed_studies(member, membership.name, studies):
             if not has_ended(member, study) and find_approval(member, study) is not None:
                 with suppress(ConsentRefused, UpgradeNeeded):  # such a study reads no table
                     yield select_table(member.client.settings, read_copied_proposal(member, study)).data

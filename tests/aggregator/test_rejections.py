@@ -12,6 +12,7 @@ import pytest
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import CohortUnreadable, VersionMismatch
+from fedbucket.exchange.stores import cached
 from fedbucket.exchange.weights import layout
 from tests.support.arithmetic import FIRST, file_of, mean, model_file, reference, trained, update_file
 from tests.support.buckets import contents
@@ -429,8 +430,10 @@ def test_an_update_replaced_while_it_is_examined_is_an_error_and_gets_no_receipt
 @pytest.mark.parametrize("stop", [{}, {"tolerance": 1e-9}], ids=["one-pass", "two-passes"])
 @pytest.mark.parametrize("replacement", [with_bias(1, 2, 3), b"gone"], ids=["sound", "broken"])
 def test_a_member_of_the_cohort_replaced_before_it_is_averaged_stops_the_round_by_name(
-    moment: str, stop: dict, replacement: bytes
+    moment: str, stop: dict, replacement: bytes, monkeypatch
 ):
+    monkeypatch.setattr(cached, "SMALL_OBJECT", 0)  # stream the updates, as those of a large model are
+    monkeypatch.setattr(cached, "_HEAD_BYTES", 0)
     federation = Federation(federation_settings(stop=stop)).start()
     event = federation.deliver_until(keys.Receipt("orchard", 0, "alder"))
     replacing(federation, moment, keys.Answer("orchard", "birch", 0), replacement)
@@ -440,6 +443,15 @@ def test_a_member_of_the_cohort_replaced_before_it_is_averaged_stops_the_round_b
     with pytest.raises(CohortUnreadable, match="birch"):
         federation.deliver(event)
     assert len(federation.models) == 1
+
+
+def test_a_small_update_replaced_after_its_download_is_averaged_as_validated():
+    federation = Federation().start()
+    event = federation.deliver_until(keys.Receipt("orchard", 0, "alder"))
+    moment = "begin orchard/public/models/000001.safetensors"
+    replacing(federation, moment, keys.Answer("orchard", "birch", 0), with_bias(1, 2, 3))
+    federation.deliver(event)
+    assert federation.models[1] == Federation().run().models[1]
 
 
 @pytest.mark.parametrize("stop", [{}, {"tolerance": 1e-9}], ids=["one-pass", "two-passes"])

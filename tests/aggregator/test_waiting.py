@@ -17,9 +17,9 @@ from tests.support.settings import federation_settings
 from tests.support.watched import WatchedStore
 
 CLIENTS = [f"client-{number:03d}" for number in range(100)]
-# What a call comes to in a cloud. A read looks first how large the object is; folders are looked into, here one.
+# What a call comes to in a cloud. A cold instance also lists each folder that it finds, here one.
 LISTS = {"list": 1, "folders": 2}
-READS = {"read": 2, "read_into": 1, "stat": 1}
+READS = {"read": 1, "read_into": 1, "stat": 1}
 
 
 class Waiting:
@@ -60,13 +60,13 @@ class Waiting:
 def test_a_poll_makes_a_fixed_number_of_requests(rounds: int) -> None:
     waiting = Waiting(rounds)
     federation, instance = waiting.federation, waiting.federation.parent
-    assert waiting.requests(lambda: sweep(instance, "a firing")) == (6, 522, 0)  # a new instance
-    assert waiting.requests(lambda: sweep(instance, "the next")) == (6, 221, 0)
+    assert waiting.requests(lambda: sweep(instance, "a firing")) == (8, 357, 0)  # a new instance
+    assert waiting.requests(lambda: sweep(instance, "the next")) == (8, 206, 0)
     assert waiting.requests(lambda: federation.sweep_client(CLIENTS[0])) == (1, 2, 0)
     waiting.answer(CLIENTS[50:])
     federation.sweep_parent()
     assert federation.finished
-    assert waiting.requests(federation.sweep_parent) == (2, 2, 0)
+    assert waiting.requests(federation.sweep_parent) == (2, 1, 0)
     assert waiting.requests(lambda: federation.sweep_client(CLIENTS[0])) == (0, 1, 0)
 
 
@@ -103,7 +103,7 @@ def test_a_round_takes_requests_in_proportion_to_its_clients():
     each = {kind: (more[kind] - few[kind]) // 10 for kind in few}
     assert many == {kind: more[kind] + 20 * each[kind] for kind in each}
     thousand = {kind: few[kind] + 990 * each[kind] for kind in each}
-    assert list(thousand.values()) == [3001, 46023, 5003]  # lists, reads, writes
+    assert list(thousand.values()) == [5002, 18007, 5003]  # lists, reads, writes
 
 
 def test_tickets_are_written_side_by_side_and_one_failure_holds_up_no_other():

@@ -369,7 +369,7 @@ def test_a_sweep_looks_once_at_each_inbox_and_reads_again_neither_model_nor_tick
         sweep(instance, firing)
     assert [call for call in calls if "/inbox/" in call] == ["stat orchard/inbox/000000.json"] * len(CLIENTS)
     assert not [call for call in calls if call.startswith("create") or "receipts/alder" in call]
-    assert Counter(calls)["read_into orchard/public/models/000000.safetensors"] == 4  # its header, by either half
+    assert Counter(calls)["read_into orchard/public/models/000000.safetensors"] == 0
 
 
 def test_a_ticket_that_is_not_the_rounds_is_told_by_every_sweep_until_it_is_replaced():
@@ -395,7 +395,7 @@ def test_a_sweep_of_a_federation_that_is_over_asks_whether_it_is_over_and_nothin
 
     federation.watch = lambda store: WatchedStore(store, note, lambda _: None)
     federation.sweep_parent()
-    assert calls == ["folders", *["stat orchard/public/finished.json"] * 2]
+    assert calls == ["folders", "stat orchard/public/finished.json"]
 
 
 def test_a_receipt_that_was_replaced_is_read_anew():

@@ -474,9 +474,7 @@ def test_a_client_reads_each_entry_of_its_account_once_in_a_training():
     plan = Crash()
     federation.watch = lambda store: CrashingStore(store, plan)
     federation.sweep_client("birch")
-    entries = [
-        f"read {keys.LedgerEntry('data', number)}" for number in range(9)
-    ]  # the last two are this training's own
+    entries = [f"read {keys.LedgerEntry('data', number)}" for number in range(7)]  # not the two that it writes
     assert [call for call in plan.calls if call.startswith("read ledger/")] == entries
 
 

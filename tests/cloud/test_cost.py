@@ -9,11 +9,13 @@ from typing import Any
 import pytest
 import tomli_w
 
-from fedbucket.cloud.cost import ANSWER, OWN, ROUND
+from fedbucket.cloud.cost import ANSWER, OWN, REQUESTS, ROUND
 from fedbucket.exchange.stores import Store
 from tests.runs.recorded_runs import said
 from tests.support.federation import Federation
-from tests.support.settings import federation_settings
+from tests.support.masked import masked_settings
+from tests.support.settings import PRIVATE, federation_settings
+from tests.support.warm import WarmFederation
 from tests.support.watched import WatchedStore
 
 PRICES: dict[str, Any] = {
@@ -28,7 +30,7 @@ PRICES: dict[str, Any] = {
     },
 }
 KINDS = {"create": ("create", 1), "commit": ("create", 1), "list": ("list", 1), "folders": ("list", 2)}
-KINDS |= {"read": ("read", 2), "read_into": ("read", 1), "stat": ("read", 1)}  # a read looks first how large it is
+KINDS |= {"read": ("read", 1), "read_into": ("read", 1), "stat": ("read", 1)}
 
 
 @pytest.fixture
@@ -54,16 +56,16 @@ def test_a_bill_is_to_the_cent_what_a_person_adds_up(run: Path, prices: Path) ->
     bill: Counter[tuple[str, str]] = Counter()
     for item in json.loads(said("cost", run, "--prices", prices, "--json"))["items"]:
         bill[item["of"], item["payer"]] += item["dollars"]
-    # 12 writes and 97 reads; a gigabyte to Azure; 100 s of a vCPU and a GiB.
-    parent = 12 * 0.000005 + 97 * 0.0000004 + 0.12 + 100 * (0.000024 + 0.0000025)
-    # Each 4 writes and 11 reads, and 1,000 s with 4 GiB; from Azure a gigabyte.
-    alder = 4 * 0.000005 + 11 * 0.0000004 + 1000 * (0.000024 + 4 * 0.0000025)
-    birch = 4 * 0.0000065 + 11 * 0.0000005 + 1000 * 4 * 0.000026 + 0.087
+    # 17 writes and 40 reads; a gigabyte to Azure; 100 s of a vCPU and a GiB.
+    parent = 17 * 0.000005 + 40 * 0.0000004 + 0.12 + 100 * (0.000024 + 0.0000025)
+    # Each 4 writes and 5 reads, and 1,000 s with 4 GiB; from Azure a gigabyte.
+    alder = 4 * 0.000005 + 5 * 0.0000004 + 1000 * (0.000024 + 4 * 0.0000025)
+    birch = 4 * 0.0000065 + 5 * 0.0000005 + 1000 * 4 * 0.000026 + 0.087
     assert bill["a round", "parent"] == pytest.approx(parent)
     assert bill["a round", "clients"] == pytest.approx(alder + birch)
     assert (round(parent, 2), round(alder + birch, 2)) == (0.12, 0.23)
-    # 4,464 firings, each 3 lists, 2 reads and half a second; and what is paid whatever happens.
-    month = 4464 * (3 * 0.000005 + 2 * 0.0000004 + 0.5 * (0.000024 + 0.0000025)) + 0.60
+    # 4,464 firings, each 3 lists, 1 read and half a second; and what is paid whatever happens.
+    month = 4464 * (3 * 0.000005 + 1 * 0.0000004 + 0.5 * (0.000024 + 0.0000025)) + 0.60
     assert bill["an idle month", "parent"] == pytest.approx(month)
     assert round(month, 2) == 0.73
 
@@ -71,7 +73,7 @@ def test_a_bill_is_to_the_cent_what_a_person_adds_up(run: Path, prices: Path) ->
 def test_the_bill_has_its_date_and_says_what_is_not_in_it(run: Path, prices: Path) -> None:
     words = said("cost", run, "--prices", prices)
     assert words.startswith("US dollars, by prices of today")
-    assert "a round, parent: 0.1227" in words
+    assert "a round, parent: 0.1228" in words
     assert "egress to azure: 1 GB" in words
     assert "not counted: storage" in words
 
@@ -113,6 +115,41 @@ def test_a_round_takes_the_requests_that_are_billed(count: int) -> None:
     for kind in ROUND:
         assert long[0][kind] - short[0][kind] == ROUND[kind] + count * ANSWER[kind], kind
         assert long[1][kind] - short[1][kind] == count * OWN[kind], kind
+
+
+def count_protected_round(clients, *, private, masked):
+    """Return a warm round's requests to the parent bucket and to the clients' buckets."""
+    make_settings = masked_settings if masked else federation_settings
+    sections = {"privacy": PRIVATE} if private else {}
+    names = [f"client-{number}" for number in range(clients)]
+    settings = make_settings(
+        names, quorum=clients, rounds=4, strategy={"name": "fedavg", "weights": "uniform"}, **sections
+    )
+    at_parent = Counter()
+    at_clients = Counter()
+    for (_, call), times in WarmFederation(settings).start().count_round(2).items():
+        kind, _ = KINDS[call.split()[0]]
+        is_at_parent = any(folder in call for folder in ("/public/", "/updates/", "/rounds/"))
+        (at_parent if is_at_parent else at_clients)[kind] += times
+    return at_parent, at_clients
+
+
+@pytest.mark.parametrize("clients", [3, 5])
+@pytest.mark.parametrize(("private", "masked"), [(True, False), (False, True), (True, True)])
+def test_a_protected_round_takes_the_requests_that_are_billed(clients, private, masked):
+    at_parent, at_clients = count_protected_round(clients, private=private, masked=masked)
+    billed = REQUESTS[private, masked]
+    assert at_parent == {kind: billed.round[kind] + clients * billed.answer[kind] for kind in ROUND}
+    assert at_clients == {kind: clients * billed.own[kind] for kind in ROUND}
+
+
+@pytest.mark.parametrize("section", [{"privacy": PRIVATE}, {"secure_aggregation": {"colluding": 1}}])
+def test_protection_adds_requests_to_the_bill(run, section):
+    unprotected = dollars(run)["clients", "requests"]
+    summary = json.loads((run / "summary.json").read_text())
+    summary["settings"] |= section
+    (run / "summary.json").write_text(json.dumps(summary))
+    assert dollars(run)["clients", "requests"] > unprotected
 
 
 def dollars(run: Path, *options: object) -> dict[tuple[str, str], float]:

@@ -80,6 +80,8 @@ _PARENT, _CLIENT = "fedbucket.aggregator.rounds", "fedbucket.client.rounds"
 _CLOSE, _LEDGER = "fedbucket.aggregator.cohort:close", "fedbucket.client.ledger.ledger:Ledger"
 _ACCOUNT = "fedbucket.client.ledger.round_account:RoundAccount"
 _RELEASE = "fedbucket.client.release"
+_FALLS_TO = "fedbucket.aggregator.frozen:Frozen.falls_to"
+_VIEW = "fedbucket.exchange.stores.cached:StepView"
 _COMMIT = "fedbucket.aggregator.next_model:commit"
 
 _SUMMARY = """\
@@ -87,10 +89,7 @@ _SUMMARY = """\
                 summary = planned.summary(settings, cohort, change)
                 store.create(str(keys.Summary(settings.name, cohort.round)), summary.to_bytes())
 """
-_CREATE = """\
-        with suppress(AlreadyExists):  # another process appended first: read and decide again
-            self.state.create(self._key(chain.length), entry.to_bytes())
-"""
+_CREATE = "        self._create(self._key(chain.length), entry.to_bytes())\n"
 _DIGEST = "__import__('hashlib').sha256(%s).hexdigest()"
 _THE_CHARGE = """Charge(previous=chain.last, federation=spending.federation, settings_sha256=spending.settings_sha256,
             round=spending.round, mechanism=spending.mechanism, events=events)"""
@@ -181,6 +180,39 @@ _MASKED = (
     ),
 )
 
+_KEPT = "vars(self._cache)"  # outlasts a step
+_STALE = (
+    _mutant(
+        "absence cached within a step",
+        (f"{_VIEW}.stat", "    try:", "    if key in vars(self):\n        raise NotFound(key)\n    try:"),
+        (f"{_VIEW}.stat", "self._confirmed.pop(key, None)", "vars(self)[key] = None"),
+    ),
+    _mutant(
+        "the store's clock cached",
+        (f"{_VIEW}.stat", "return info", f"return {_KEPT}.setdefault(self.url + key + info.version, info)"),
+    ),
+    _mutant(
+        "a listing cached within a step",
+        (f"{_VIEW}.list", "self.inner.list(prefix)", "vars(self).setdefault(prefix, [*self.inner.list(prefix)])"),
+    ),
+    _mutant(
+        "content cached without its version",
+        (f"{_VIEW}._find_head", "(self.url, key, version) if", "(self.url, key) if"),
+    ),
+    _mutant(
+        "a version of an earlier step taken for the current one",
+        (f"{_VIEW}.__init__", "dict[str, ObjectInfo] = {}", f"dict = {_KEPT}.setdefault(self.url, {{}})"),
+    ),
+    _mutant(
+        "a charge against the ledger as it was last seen",
+        (f"{_ACCOUNT}.charge", "self._check_fresh_history()", "pass"),
+    ),
+    _mutant(
+        "shares revealed against the ledger as it was last seen",
+        ("fedbucket.client.ledger.releases:snapshot_checked_ledgers", "snapshot.refresh()", "pass"),
+    ),
+)
+
 MUTANTS = (
     _mutant(
         "create-only condition dropped",
@@ -190,19 +222,19 @@ MUTANTS = (
         "aggregate before freezing",
         (
             f"{_PARENT}:_freeze",
-            "        with suppress(AlreadyExists):",
-            "        commit(parent.store, settings, cohort, parent.workers)\n        with suppress(AlreadyExists):",
+            "    return freeze_record(",
+            "    commit(parent.store, settings, cohort, parent.workers)\n    return freeze_record(",
         ),
     ),
     _mutant(
         "list again after freezing",
         (
-            f"{_PARENT}:_freeze",
-            "frozen = Cohort.from_bytes(parent.store.read(key), key)",
-            "frozen = Cohort.from_bytes(parent.store.read(key), key)\n"
+            f"{_PARENT}:aggregate",
+            "cohort = frozen.record",
+            "cohort = frozen.record\n"
             "    again = close(settings, round_, participants(parent.store, settings, round_), "
             "_receipts(parent, settings, round_), 1e9, event_id)\n"
-            "    frozen = frozen if frozen.void else frozen.model_copy(update={'members': again.members})",
+            "    cohort = cohort if cohort.void else cohort.model_copy(update={'members': again.members})",
         ),
     ),
     _mutant(
@@ -242,7 +274,7 @@ MUTANTS = (
         (
             f"{_LEDGER}._next",
             "    if (hash_ :=",
-            f"    _check_budget(budget, [*chain.charges.values(), {_THE_CHARGE}])\n    if (hash_ :=",
+            f"    check_budget(budget, [*chain.charges.values(), {_THE_CHARGE}])\n    if (hash_ :=",
         ),
     ),
     _mutant(
@@ -259,6 +291,8 @@ MUTANTS = (
             except AlreadyExists:
                 previous = {_DIGEST % "self.state.read(self._key(number))"}
                 number, entry = number + 1, entry.model_copy(update={{"previous": previous}})
+        if self._snapshot is not None:
+            self._snapshot.refresh()
 """,
         ),
     ),
@@ -284,12 +318,12 @@ MUTANTS = (
     ),
     _mutant(
         "a lost release drawn again",
-        (f"{_ACCOUNT}.check", "refuse_second_release(", "(lambda *_: None)("),
+        (f"{_ACCOUNT}._check_history", "refuse_second_release(", "(lambda *_: None)("),
         (f"{_LEDGER}.note_released", "if known not in (None, sha256):", "if False:"),
     ),
     _mutant(
         "private state that was set back not held against what was uploaded",
-        (f"{_ACCOUNT}.check", "check_uploads(", "(lambda *_: None)("),
+        (f"{_ACCOUNT}.check", "list_upload_witnesses(", "(lambda *_: [])("),
     ),
     _mutant(
         "charge after upload",
@@ -356,7 +390,7 @@ MUTANTS = (
     ),
     _mutant(
         "a void round that does not pass its model on",
-        (f"{_PARENT}:aggregate", "if cohort is not None:", "if cohort is not None and not cohort.void:"),
+        (f"{_PARENT}:aggregate", "if must_aggregate:", "if must_aggregate and not cohort.void:"),
     ),
     _mutant(
         "void rounds without an end",
@@ -378,13 +412,13 @@ MUTANTS = (
         "loser of the race never retried",
         (
             f"{_PARENT}:_freeze",
-            "    if not exists(parent.store, key):",
-            "    if exists(parent.store, key):\n        return None\n    else:",
+            "        return frozen\n",
+            "        return frozen if settings.secure_aggregation else None\n",
         ),
     ),
     _mutant(
         "abandoned cohort never taken up",
-        (f"{_PARENT}:_freeze", " or not parent.store.stat(key).is_younger_than(parent.time_limit)", ""),
+        (_FALLS_TO, " or not self.is_younger_than(time_limit)", ""),
     ),
     _mutant(
         "sweep of the parent absent",
@@ -404,12 +438,12 @@ MUTANTS = (
     ),
     _mutant(
         "aggregation doubled by whoever lost the race",
-        (f"{_PARENT}:_freeze", "not parent.store.stat(key).is_younger_than(parent.time_limit)", "True"),
+        (_FALLS_TO, "not self.is_younger_than(time_limit)", "True"),
     ),
     _mutant(
         "deadline by the function's clock",
         (
-            f"{_PARENT}:_freeze",
+            f"{_PARENT}:_choose_cohort",
             "else opened.age",
             "else __import__('time').time() - opened.created",
         ),
@@ -476,4 +510,5 @@ MUTANTS = (
         ),
     ),
     *_MASKED,
+    *_STALE,
 )

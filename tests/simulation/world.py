@@ -3,7 +3,7 @@
 import hashlib
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from unittest.mock import patch
 
@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.aggregator.read_cache import ReadCache
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.assignment import Assignment
@@ -112,12 +111,13 @@ class World:
         self._checked = checked
         self._calmed = calmed
         self._names: dict[str, int] = {}
-        self._known = ReadCache()  # one warm instance runs all parent functions: so the most can be out of date
+        self._warm_clients: dict[tuple[str, bool], Client] = {}
         self._on_their_way = 0
         self.parent = self._bucket(PARENT)
         self.inboxes = {entry.id: self._bucket(f"inbox of {entry.id}") for entry in self.settings.client if entry.inbox}
         self.states = {client: self._bucket(f"state of {client}") for client in scenario.clients}
         self.others = Others(self)
+        self._warm_parent = self._parent()  # one instance runs all its functions, so the most can be out of date
 
     # The whole of it.
 
@@ -223,10 +223,10 @@ class World:
 
     def _handle(self, wake: Wake, event: ObjectCreated) -> None:
         if wake.actor == PARENT:
-            parent_rounds.handle(self._parent(), event)
+            parent_rounds.handle(self._warm_parent, event)
         else:
             self._refuse_absent(wake.actor)
-            client_rounds.handle(self._client(wake.actor), event)
+            client_rounds.handle(self._warm_client(wake), event)
 
     def _set_timer(self, actor: str, delay: float) -> None:
         self.begin(f"timer of {actor}", "", partial(self._fire, actor), lambda task, error: None, delay)
@@ -244,10 +244,10 @@ class World:
 
     def _sweep(self, wake: Wake) -> None:
         if wake.actor == PARENT:
-            parent_rounds.sweep(self._parent(), wake.event_id)
+            parent_rounds.sweep(self._warm_parent, wake.event_id)
         else:
             self._refuse_absent(wake.actor)
-            client_rounds.sweep(self._client(wake.actor))
+            client_rounds.sweep(self._warm_client(wake))
 
     def _swept(self, wake: Wake, task: Task, error: BaseException | None) -> None:
         self.note(task, error)
@@ -298,7 +298,13 @@ class World:
         def open_inbox(url: str) -> Store:
             return self.faults.watch(self.inboxes[url.removeprefix("gs://")])
 
-        return Parent(self.faults.watch(self.parent), open_inbox, TIME_LIMIT, cache=self._known)
+        return Parent(self.faults.watch(self.parent), open_inbox, TIME_LIMIT)
+
+    def _warm_client(self, wake: Wake) -> Client:
+        """Return a client with the caches of its instance. Events and the timer have one each, as in a cloud."""
+        current = self._client(wake.actor)
+        warm = self._warm_clients.setdefault((wake.actor, wake.key is None), current)
+        return replace(warm, settings=current.settings, known_entries=warm.entries)
 
     def _client(self, name: str) -> Client:
         inbox = self.inboxes.get(name)

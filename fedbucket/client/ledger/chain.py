@@ -7,12 +7,15 @@ release may have been uploaded, and which one, even if the release itself is los
 
 import json
 from collections.abc import Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Annotated, Literal
 
 from pydantic import Field
 
+from fedbucket.client.ledger.totals import NO_COST, FederationCost
+from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps
 from fedbucket.exchange.documents import Document, sha256
 from fedbucket.exchange.errors import InvalidDocument
 from fedbucket.exchange.settings import AccountName, Count, FederationName, Positive, Sha256
@@ -47,6 +50,10 @@ class GaussianCharge(Document):
     noise_multiplier: Positive
     shared_by: Count = Field(1, exclude_if=lambda clients: clients == 1)
 
+    def to_event(self) -> GaussianRelease:
+        """Return the same in the accountant's terms."""
+        return GaussianRelease(self.noise_multiplier, self.shared_by)
+
 
 class SampledCharge(Document):
     """Steps of DP-SGD, or a sampled round: `accounting.SampledSteps`.
@@ -61,6 +68,10 @@ class SampledCharge(Document):
     noise_multiplier: Positive
     steps: Count
     shared_by: Count = Field(1, exclude=True)
+
+    def to_event(self) -> SampledSteps:
+        """Return the same in the accountant's terms."""
+        return SampledSteps(self.sampling_probability, self.noise_multiplier, self.steps, self.shared_by)
 
 
 Charged = GaussianCharge | SampledCharge
@@ -88,6 +99,12 @@ class Charge(Document):
     events: tuple[Annotated[Charged, Field(discriminator="kind")], ...]
     held_out: bool = Field(False, exclude_if=lambda held_out: not held_out)
     person: str | None = Field(None, exclude_if=lambda column: column is None)
+
+    def add_to(self, costs: dict[str, FederationCost]) -> None:
+        """Add this charge to the costs, which are by settings digest."""
+        events = [event.to_event() for event in self.events]
+        before = costs.get(self.settings_sha256, NO_COST)
+        costs[self.settings_sha256] = before.plus(events, held_out=self.held_out)
 
 
 class Released(Document):
@@ -178,6 +195,9 @@ class Chain:
         unmasked: the digest of the cohort for which shares were revealed, by settings digest and round.
         reservations: the active reservations, by settings digest.
         ever_reserved: the names of the studies that have or had a reservation.
+        costs: the totals of the charges, by settings digest.
+        charged_rounds: the SHA-256 of each charge, by settings digest and round.
+        last_rounds: the round that was charged last, by settings digest.
     """
 
     genesis: Genesis
@@ -190,12 +210,24 @@ class Chain:
     unmasked: dict[tuple[str, int], str] = field(default_factory=dict)
     reservations: dict[str, Reservation] = field(default_factory=dict)
     ever_reserved: set[str] = field(default_factory=set)
+    costs: dict[str, FederationCost] = field(default_factory=dict)
+    charged_rounds: dict[tuple[str, int], str] = field(default_factory=dict)
+    last_rounds: dict[str, int] = field(default_factory=dict)
+
+    def copy(self) -> "Chain":
+        """Return a chain to which entries can be added while others still read this one."""
+        return Chain(**{name: copy(value) for name, value in vars(self).items()})
 
     def charge_of(self, settings_sha256: str, round_: int) -> str | None:
         """Return the SHA-256 of the entry that charges a round of a federation; None if none does."""
-        wanted = (settings_sha256, round_)
-        found = (hash_ for hash_, charge in self.charges.items() if (charge.settings_sha256, charge.round) == wanted)
-        return next(found, None)
+        return self.charged_rounds.get((settings_sha256, round_))
+
+    def is_reserved(self, settings_sha256: str, round_: int) -> bool:
+        """Return whether a reservation still expects the charge of a round."""
+        reservation = self.reservations.get(settings_sha256)
+        if reservation is None:
+            return False
+        return any(round_ in self._list_unpaid(settings_sha256, rounds) for rounds in reservation.rounds)
 
     def reserves_both_totals(self, settings_sha256: str) -> bool:
         """Return whether a study's reservation adds its evaluation rounds to its training rounds."""
@@ -204,7 +236,6 @@ class Chain:
 
     def reserved_charges(self) -> list[Charge]:
         """Return the charges that the reservations still expect: their rounds after the last one that was charged."""
-        last = {charge.settings_sha256: charge.round for charge in self.charges.values()}
         return [
             Charge(
                 previous=self.last,
@@ -217,8 +248,12 @@ class Chain:
             )
             for digest, reservation in self.reservations.items()
             for rounds in reservation.rounds
-            for round_ in range(max(rounds.first, last.get(digest, -1) + 1), rounds.first + rounds.count)
+            for round_ in self._list_unpaid(digest, rounds)
         ]
+
+    def _list_unpaid(self, settings_sha256: str, rounds: ReservedRounds) -> range:
+        next_round = self.last_rounds.get(settings_sha256, -1) + 1
+        return range(max(rounds.first, next_round), rounds.first + rounds.count)
 
     def add(self, data: bytes, source: str) -> None:
         """Add the next entry; raises InvalidDocument if it does not follow from those before it."""
@@ -228,6 +263,9 @@ class Chain:
         match entry:
             case Charge():
                 self.charges[digest] = entry
+                self.charged_rounds.setdefault((entry.settings_sha256, entry.round), digest)
+                self.last_rounds[entry.settings_sha256] = entry.round
+                entry.add_to(self.costs)
             case Released() if entry.charge in self.charges and entry.charge not in self.released:
                 self.released[entry.charge] = entry.sha256
             case PrunedReleases() if self.charges.keys() >= set(entry.charges):
@@ -259,7 +297,7 @@ def read_chain(entries: Sequence[bytes], sources: Sequence[str]) -> Chain:
     return chain
 
 
-@lru_cache(maxsize=4096)  # a round reads the ledger about ten times, and entries never change
+@lru_cache(maxsize=4096)  # a command may read a ledger several times, and entries never change
 def _parse(data: bytes, source: str) -> Entry:
     try:
         content = json.loads(data)

@@ -1,6 +1,5 @@
 """The cost of a round, as it is planned, as a ledger stores it, and as the accountant composes it."""
 
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
@@ -13,6 +12,7 @@ from fedbucket.client.ledger.chain import (
     ReservedRounds,
     SampledCharge,
 )
+from fedbucket.client.ledger.totals import FederationCost
 from fedbucket.client.privacy.accounting import (
     GaussianRelease,
     PrivacyEvent,
@@ -75,19 +75,23 @@ def reservation_for(charges: Sequence[Charge]) -> Reservation:
 def events_of(charges: Iterable[Charge]) -> list[PrivacyEvent]:
     """Return the events that bound the cost of `charges`, in the accountant's terms.
 
-    A federation's settings fix which rows it holds out. A row is therefore read either by its training rounds or by its
-    evaluation rounds, and only the costlier of the two counts (parallel composition). Federations add up, and so do
-    all rounds of a study that was approved with an outdated hold-out rule: none of its charges is `held_out`.
+    Only the costlier of a federation's training and evaluation rounds count, as `totals` explains. All rounds of a
+    study that was approved with an outdated hold-out rule add up, because none of its charges is `held_out`.
     """
     charges = list(charges)
-    evaluated = {charge.settings_sha256 for charge in charges if charge.held_out}
-    squares: defaultdict[tuple[str, bool], float] = defaultdict(float)
+    costs: dict[str, FederationCost] = {}
     for charge in charges:
-        if charge.settings_sha256 in evaluated:
-            squares[charge.settings_sha256, charge.held_out] += sum(each.noise_multiplier**-2 for each in charge.events)
-    by_held_out = {digest for digest in evaluated if squares[digest, True] > squares[digest, False]}
-    counted = (charge for charge in charges if charge.held_out == (charge.settings_sha256 in by_held_out))
-    return [_event(event) for charge in counted for event in charge.events]
+        charge.add_to(costs)
+
+    def is_counted(charge: Charge) -> bool:
+        if costs[charge.settings_sha256].evaluation_costs_more:
+            return charge.held_out
+        return not charge.held_out
+
+    events: list[PrivacyEvent] = []
+    for charge in filter(is_counted, charges):
+        events.extend(event.to_event() for event in charge.events)
+    return events
 
 
 def charged(event: PrivacyEvent) -> Charged:
@@ -99,11 +103,3 @@ def charged(event: PrivacyEvent) -> Charged:
             return SampledCharge(
                 sampling_probability=rate, noise_multiplier=multiplier, steps=steps, shared_by=shared_by
             )
-
-
-def _event(event: Charged) -> PrivacyEvent:
-    match event:
-        case GaussianCharge():
-            return GaussianRelease(event.noise_multiplier, event.shared_by)
-        case SampledCharge():
-            return SampledSteps(event.sampling_probability, event.noise_multiplier, event.steps, event.shared_by)

@@ -1,33 +1,149 @@
-"""A read cache of the ledger entries in a client's private state."""
+"""Reading the ledger entries in a client's private state, each version only once."""
 
 from concurrent.futures import ThreadPoolExecutor
+from threading import Lock
 
 from fedbucket.client.ledger.chain import Chain
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.stores import Store
+from fedbucket.exchange.stores.versions import Listing, list_versions
 
 _PARALLEL_FROM = 32  # read in parallel from this many entries: 500 sequential reads take half a minute
 _READERS = 8
 
+Folder = dict[str, bytes]
+"""The content of each object in one ledger's folder, by key and in order. It is replaced, and never changed."""
+
+
+def is_extension(folder: Folder, earlier: Folder) -> bool:
+    """Return whether a folder holds all objects of an earlier one, unchanged."""
+    return folder is earlier or earlier.items() <= folder.items()
+
 
 class Entries:
-    """The entries of all ledgers in a private state. Each version of an entry is read only once.
+    """The entries of all ledgers in a private state.
 
     Attributes:
         chains: by prefix, a ledger's entries when it was last read, and the chain parsed from them.
+        last_seen: the folders of all ledgers, by prefix, as this process last saw them; None before the first listing.
+        rewrites: how often an object of `last_seen` then turned out to be changed or gone.
+        named: the ledger entry that a release names, by the release's key and version.
+        free_studies: the studies that cannot have cost any budget, with the rounds that were uploaded to them.
     """
 
     def __init__(self, state: Store) -> None:
         self._state = state
         self._known: dict[tuple[str, str], bytes] = {}
-        self.chains: dict[str, tuple[dict[str, bytes], Chain]] = {}
+        self._by_digest: dict[str, set[tuple[str, bytes]]] = {}
+        self._listings: dict[str, tuple[Listing, Folder]] = {}
+        self._lock = Lock()
+        self.chains: dict[str, tuple[Folder, Chain]] = {}
+        self.last_seen: dict[str, Folder] | None = None
+        self.rewrites = 0
+        self.named: dict[tuple[str, str], str | None] = {}
+        self.free_studies: dict[str, tuple[int, ...]] = {}
 
     def under(self, prefix: str) -> dict[str, bytes]:
         """Return the current content of the objects under `prefix`, by key and in order."""
-        found = [(info.key, info.version) for info in self._state.list(prefix)]
-        unknown = [entry for entry in found if entry not in self._known]
+        return self._read_listed(prefix, list_versions(self._state, prefix))
+
+    def read_all(self) -> dict[str, Folder]:
+        """Return the current folders of all ledgers, by prefix, from one listing."""
+        listings = list_versions(self._state, keys.LEDGERS).split(_folder_of)
+        return {prefix: self._read_listed(prefix, listing) for prefix, listing in listings}
+
+    def add(self, key: str, version: str, content: bytes) -> None:
+        """Keep an entry that was read or created."""
+        self._by_digest.setdefault(sha256(content), set()).add((key, content))
+        self._known[key, version] = content
+
+    def find_by_digest(self, digest: str) -> list[tuple[str, bytes]]:
+        """Return the key and content of each object that ever had this SHA-256. It may be gone by now."""
+        return list(self._by_digest.get(digest, ()))
+
+    def note_seen(self, folders: dict[str, Folder]) -> None:
+        """Replace `last_seen`, and count a rewrite unless `folders` only adds to it."""
+        with self._lock:
+            for prefix, before in (self.last_seen or {}).items():
+                if not is_extension(folders.get(prefix, {}), before):
+                    self.rewrites += 1
+            self.last_seen = folders
+
+    def _read_listed(self, prefix: str, listing: Listing) -> Folder:
+        """Return the content of a fresh listing. If it only adds to the previous one, only the additions are read."""
+        earlier, folder = self._listings.get(prefix, (Listing([], []), {}))
+        if not listing.starts_with(earlier):
+            folder = {}
+        added = list(zip(listing.keys[len(folder) :], listing.versions[len(folder) :], strict=True))
+        unknown = [entry for entry in added if entry not in self._known]
         if len(unknown) < _PARALLEL_FROM:
-            self._known |= {entry: self._state.read(*entry) for entry in unknown}
+            for entry in unknown:
+                self._read(entry)
         else:
             with ThreadPoolExecutor(_READERS) as pool:
-                self._known |= zip(unknown, pool.map(lambda entry: self._state.read(*entry), unknown), strict=True)
-        return {key: self._known[key, version] for key, version in found}
+                list(pool.map(self._read, unknown))
+        if added:
+            folder = folder | {key: self._known[key, version] for key, version in added}
+        self._listings[prefix] = listing, folder
+        return folder
+
+    def _read(self, entry: tuple[str, str]) -> None:
+        key, version = entry
+        self.add(key, version, self._state.read(key, version))
+
+
+class Snapshot:
+    """All ledgers at one listing, with the entries that this step has appended since.
+
+    It starts from what the process last saw, which is good enough only for an early check. Call `refresh` before
+    anything is charged or revealed. An append cannot miss a concurrent entry, because that entry has taken its key.
+    """
+
+    def __init__(self, entries: Entries) -> None:
+        self.entries = entries
+        self._rewrites = entries.rewrites
+        self._folders = entries.last_seen
+
+    @property
+    def folders(self) -> dict[str, Folder]:
+        """The folder of each ledger, by its prefix."""
+        if self._folders is None:
+            return self.refresh()
+        return self._folders
+
+    @property
+    def was_rewritten(self) -> bool:
+        """Whether an entry was found changed or gone since this snapshot was made, which voids earlier checks."""
+        return self.entries.rewrites != self._rewrites
+
+    def refresh(self) -> dict[str, Folder]:
+        """List all ledgers again, and return their folders."""
+        folders = self.entries.read_all()
+        self._replace(folders)
+        return folders
+
+    def append(self, key: str, content: bytes) -> None:
+        """Include an entry that this step has created."""
+        prefix = _folder_of(key)
+        folder = self.folders[prefix] | {key: content}
+        self._replace(self.folders | {prefix: folder})
+
+    def has_entry(self, digest: str) -> bool:
+        """Return whether some ledger has an entry with this SHA-256."""
+        folders = self.folders
+        for key, content in self.entries.find_by_digest(digest):
+            if folders.get(_folder_of(key), {}).get(key) == content:
+                return True
+        return False
+
+    def _replace(self, folders: dict[str, Folder]) -> None:
+        self._folders = folders
+        self.entries.note_seen(folders)
+
+
+def _folder_of(key: str) -> str:
+    name, slash, _ = key.removeprefix(keys.LEDGERS).partition("/")
+    if not slash:
+        return f"{key} "  # a stray file gets a prefix that no other key has
+    return f"{keys.LEDGERS}{name}/"

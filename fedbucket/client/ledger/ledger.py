@@ -1,13 +1,13 @@
 """The privacy ledger of one data set: durable, append-only, exact, and unusable after tampering.
 
 Entry n + 1 is a create-only object that holds the SHA-256 of entry n. Two charges therefore cannot take the same
-position, and changing an entry breaks the chain. The spent ε is recomputed from all entries each time and never stored.
+position, and changing an entry breaks the chain. The spent ε is computed from the entries and never stored.
 A ledger starts with an explicit genesis entry, so an empty state bucket is an error and not a fresh budget.
 """
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 
 from fedbucket.client.ledger.chain import (
     RESTORED,
@@ -22,9 +22,10 @@ from fedbucket.client.ledger.chain import (
     read_chain,
 )
 from fedbucket.client.ledger.charges import Spending, charge_for, charged, events_of, reservation_for
-from fedbucket.client.ledger.entries import Entries
+from fedbucket.client.ledger.entries import Entries, Folder, Snapshot, is_extension
 from fedbucket.client.ledger.rules import (
     check_budget,
+    check_next_charge,
     check_reservations,
     refuse_other_person,
     refuse_other_release,
@@ -47,12 +48,18 @@ class Ledger:
     Attributes:
         state: the private state.
         entries: the read cache of all ledgers in that state; a new one by default.
+
+    Args:
+        snapshot: the listing to work from. Without one, every method lists the ledger again.
     """
 
-    def __init__(self, state: Store, dataset: str, entries: Entries | None = None) -> None:
+    def __init__(
+        self, state: Store, dataset: str, entries: Entries | None = None, snapshot: Snapshot | None = None
+    ) -> None:
         self.state = state
         self.entries = entries or Entries(state)
         self._dataset = dataset
+        self._snapshot = snapshot
 
     def open(self, unit: str, adjacency: str, nonce: bytes) -> None:
         """Create the ledger. All other methods require that it exists.
@@ -72,28 +79,49 @@ class Ledger:
             raise LedgerError(f"data set {self._dataset!r} already has a privacy ledger, which stays in use") from error
 
     def chain(self) -> Chain:
-        """Read and verify the whole ledger.
+        """Return the verified ledger. Entries that were verified before, and are unchanged, are not parsed again.
 
         Raises:
             LedgerError: there is no ledger, an entry is missing, or the chain is broken.
         """
         prefix = keys.ledger(self._dataset)
-        found = self.entries.under(prefix)
-        if (known := self.entries.chains.get(prefix)) is not None and known[0] == found:
-            return known[1]
-        if not found:
+        if self._snapshot is None:
+            folder = self.entries.under(prefix)
+        else:
+            folder = self._snapshot.folders.get(prefix, {})
+        if not folder:
             raise LedgerError(
                 f"data set {self._dataset!r} has no privacy ledger in {self.state.url}; if it never had one, create "
                 "it with `fedbucket privacy open`; otherwise restore it: nothing is released without it"
             )
-        if list(found) != [self._key(number) for number in range(len(found))]:
-            raise LedgerError(f"the privacy ledger under {prefix} in {self.state.url} is missing entries; restore it")
+        verified, chain = self.entries.chains.get(prefix, ({}, None))
+        if chain is not None and folder is verified:
+            return chain
+        if not is_extension(folder, verified):
+            chain = None  # an entry was changed or removed, so start from the genesis
         try:
-            chain = read_chain(list(found.values()), list(found))
-            apply_shared_noise(chain, self._dataset, self.entries)
+            chain = self._extend(chain, folder)
         except InvalidDocument as error:
             raise LedgerError(f"the privacy ledger under {prefix} in {self.state.url} was changed: {error}") from error
-        self.entries.chains[prefix] = found, chain
+        self.entries.chains[prefix] = folder, chain
+        return chain
+
+    def _extend(self, earlier: Chain | None, folder: Folder) -> Chain:
+        """Return the chain of all entries in `folder`, of which `earlier` holds the first ones."""
+        start = earlier.length if earlier else 0
+        new_keys = list(islice(folder, start, None))
+        if new_keys != [self._key(number) for number in range(start, len(folder))]:
+            prefix = keys.ledger(self._dataset)
+            raise LedgerError(f"the privacy ledger under {prefix} in {self.state.url} is missing entries; restore it")
+        if earlier is None:
+            genesis_key = new_keys.pop(0)
+            earlier = read_chain([folder[genesis_key]], [genesis_key])
+        if not new_keys:
+            return earlier
+        chain = earlier.copy()
+        for key in new_keys:
+            chain.add(folder[key], key)
+        apply_shared_noise(chain, self._dataset, self.entries, earlier)
         return chain
 
     def read(self) -> tuple[Genesis, list[Charge], list[str]]:
@@ -228,8 +256,19 @@ class Ledger:
             entry = decide(chain)
             if isinstance(entry, str):
                 return entry
-            with suppress(AlreadyExists):  # another process appended first: read and decide again
-                self.state.create(self._key(chain.length), entry.to_bytes())
+            self._create(self._key(chain.length), entry.to_bytes())
+
+    def _create(self, key: str, content: bytes) -> None:
+        """Try to create an entry. The next `chain` has either this one, or that of a process that was faster."""
+        try:
+            version = self.state.create(key, content)
+        except AlreadyExists:
+            if self._snapshot is not None:
+                self._snapshot.refresh()
+            return
+        self.entries.add(key, version, content)
+        if self._snapshot is not None:
+            self._snapshot.append(key, content)
 
     def _next(self, chain: Chain, budget: Budget, spending: Spending) -> Charge | str:
         """Return the new entry that would charge `spending`, or the hash of the existing one."""
@@ -242,7 +281,7 @@ class Ledger:
         if spending.held_out and chain.reserves_both_totals(spending.settings_sha256):
             spending = replace(spending, held_out=False)
         charge = charge_for(spending, chain.last)
-        check_budget(budget, [*chain.charges.values(), charge])
+        check_next_charge(budget, chain, charge)
         check_reservations(budget, chain, charge)
         return charge
 
@@ -258,6 +297,17 @@ class Ledger:
 
 def read_chains(state: Store, entries: Entries) -> list[Chain]:
     """Return every ledger in a private state; raises LedgerError if one is damaged."""
-    listed = (keys.parse(key) for key in entries.under(keys.LEDGERS))
-    datasets = sorted({entry.dataset for entry in listed if isinstance(entry, keys.LedgerEntry)})
-    return [Ledger(state, dataset, entries).chain() for dataset in datasets]
+    snapshot = Snapshot(entries)
+    snapshot.refresh()
+    return list_chains(state, snapshot)
+
+
+def list_chains(state: Store, snapshot: Snapshot) -> list[Chain]:
+    """Return every ledger in a snapshot; raises LedgerError if one is damaged."""
+    datasets = []
+    for folder in snapshot.folders.values():
+        for key in map(keys.parse, folder):
+            if isinstance(key, keys.LedgerEntry):
+                datasets.append(key.dataset)
+                break
+    return [Ledger(state, dataset, snapshot.entries, snapshot).chain() for dataset in sorted(datasets)]

@@ -6,19 +6,32 @@ each charge paid for. If that release is lost or changed, no replacement is comp
 release.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import groupby
+from typing import NamedTuple
 
 from fedbucket.client.ledger.chain import RESTORED
-from fedbucket.client.ledger.entries import Entries
-from fedbucket.client.ledger.ledger import ENTRY, Ledger, read_chains
+from fedbucket.client.ledger.entries import Entries, Snapshot
+from fedbucket.client.ledger.ledger import ENTRY, Ledger, list_chains
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import InvalidTensorFile, LedgerError
+from fedbucket.exchange.recent import list_ten_rounds
 from fedbucket.exchange.stores import Store, exists
+from fedbucket.exchange.stores.together import request_together
+from fedbucket.exchange.stores.versions import Listing, list_versions
 from fedbucket.exchange.weights import layout
 from fedbucket.exchange.weights.file import WeightFile, open_weights
+
+
+class Witness(NamedTuple):
+    """A release or upload, which proves that the ledger once had the entry with the SHA-256 `entry`."""
+
+    url: str
+    key: str
+    entry: str
 
 
 def check_releases(state: Store, entries: Entries | None = None) -> None:
@@ -29,18 +42,58 @@ def check_releases(state: Store, entries: Entries | None = None) -> None:
     Args:
         entries: the read cache of `state`, if there is one.
     """
-    files = list_newest_releases(state)
-    entries = entries or Entries(state)
+    snapshot_checked_ledgers(state, entries or Entries(state))
+
+
+def snapshot_checked_ledgers(state: Store, entries: Entries) -> Snapshot:
+    """Return a fresh snapshot of all ledgers, after the check of `check_releases`."""
+    witnesses = list_release_witnesses(state, entries)
+    snapshot = Snapshot(entries)
+    snapshot.refresh()  # after the releases, so that a concurrent release's charge is always seen
+    require_charged_releases(state, snapshot, witnesses)
+    return snapshot
+
+
+def list_release_witnesses(state: Store, entries: Entries) -> list[Witness]:
+    """Return the newest release of each federation and study, if it names a charge. Each header is read once."""
+    witnesses = []
+    for releases in _list_releases(state):
+        for key, version in zip(reversed(releases.keys), reversed(releases.versions), strict=True):
+            if not key.endswith(".safetensors"):
+                continue
+            try:
+                entry = _read_named_entry(state, entries, key, version)
+            except InvalidTensorFile:
+                continue
+            if entry is not None:
+                witnesses.append(Witness(state.url, key, entry))
+            break
+    return witnesses
+
+
+def require_charged_releases(state: Store, snapshot: Snapshot, witnesses: Sequence[Witness]) -> None:
+    """Raise LedgerError if the charge of a release is missing, and was not restored."""
     try:
-        _check_named(entries, files)
+        require_entries(snapshot, witnesses)
     except LedgerError:
-        restored = _list_restored(state, entries)
-        _check_named(entries, [file for file in files if file.key not in restored])
+        restored = _list_restored(state, snapshot)
+        require_entries(snapshot, [witness for witness in witnesses if witness.key not in restored])
+
+
+def require_entries(snapshot: Snapshot, witnesses: Sequence[Witness]) -> None:
+    """Raise LedgerError if a witness names an entry that is in no ledger."""
+    for witness in witnesses:
+        if not snapshot.has_entry(witness.entry):
+            raise LedgerError(
+                f"{witness.key} in {witness.url} was released under the ledger entry {witness.entry}, which is missing "
+                "from the privacy ledger; restore the ledger: nothing is released without it"
+            )
 
 
 def list_newest_releases(state: Store) -> list[WeightFile]:
     """Return the newest release of each federation and study."""
-    return [file for folder in state.folders() for file in _newest_releases(state, folder) if file is not None]
+    newest = [next(_open_in_reverse(state, releases.keys), None) for releases in _list_releases(state)]
+    return [file for file in newest if file is not None]
 
 
 def check_uploads(entries: Entries, parent: Store, federation: str, client: str) -> None:
@@ -49,8 +102,26 @@ def check_uploads(entries: Entries, parent: Store, federation: str, client: str)
     This detects a rollback of the whole private state, after which the ledger and the releases agree but are both out
     of date. Uploads that other tools made for the client name no entry, and are skipped.
     """
-    uploads = _newest_first(parent, keys.updates(federation, client))
-    _check_named(entries, [next((file for file in uploads if ENTRY in file.layout.metadata), None)])
+    witnesses = list_upload_witnesses(parent, federation, client)
+    snapshot = Snapshot(entries)
+    snapshot.refresh()
+    require_entries(snapshot, witnesses)
+
+
+def list_upload_witnesses(parent: Store, federation: str, client: str, last_closed: int | None = None) -> list[Witness]:
+    """Return the client's newest upload that names a charge, or an empty list.
+
+    Args:
+        last_closed: the newest round that can have an upload. Much earlier rounds are then listed only if necessary.
+    """
+    prefix = keys.updates(federation, client)
+    listed = list(parent.list(prefix)) if last_closed is None else list_ten_rounds(parent, prefix, last_closed)
+    for file in _open_in_reverse(parent, [info.key for info in listed]):
+        if ENTRY in file.layout.metadata:
+            return [Witness(parent.url, file.key, file.layout.metadata[ENTRY])]
+    if last_closed is None:
+        return []
+    return list_upload_witnesses(parent, federation, client)
 
 
 def record_release(ledger: Ledger, release: keys.Release, data: bytes) -> None:
@@ -96,39 +167,34 @@ def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256
         )
 
 
-def _list_restored(state: Store, entries: Entries) -> set[str]:
+def _list_restored(state: Store, snapshot: Snapshot) -> set[str]:
     """Return the keys of the releases whose lost charges were restored; none if a ledger is damaged."""
     try:
-        charges = [charge for chain in read_chains(state, entries) for charge in chain.charges.values()]
+        charges = [charge for chain in list_chains(state, snapshot) for charge in chain.charges.values()]
     except LedgerError:
         return set()
     return {str(keys.Release(each.federation, each.round)) for each in charges if each.mechanism == RESTORED}
 
 
-def _newest_releases(state: Store, folder: str) -> Iterator[WeightFile | None]:
-    """Yield the newest release of a federation, or of each study of a consortium."""
-    listed = (info.key for info in state.list(keys.releases(folder)))
-    for _, releases in groupby(listed, key=lambda key: key.rpartition("/")[0]):
-        yield next(_open_in_reverse(state, releases), None)
+def _list_releases(state: Store) -> Iterator[Listing]:
+    """Yield the releases of each federation, and of each study of a consortium."""
+    prefixes = [keys.releases(folder) for folder in state.folders() if f"{folder}/" != keys.LEDGERS]
+    for listing in request_together(state, partial(list_versions, state), prefixes):
+        start = 0
+        for _, in_folder in groupby(listing.keys, key=lambda key: key.rpartition("/")[0]):
+            end = start + len(list(in_folder))
+            yield Listing(listing.keys[start:end], listing.versions[start:end])
+            start = end
 
 
-def _newest_first(store: Store, prefix: str) -> Iterator[WeightFile]:
-    return _open_in_reverse(store, (info.key for info in store.list(prefix)))
+def _read_named_entry(state: Store, entries: Entries, key: str, version: str) -> str | None:
+    if (key, version) not in entries.named:
+        entries.named[key, version] = open_weights(state, key).layout.metadata.get(ENTRY)
+    return entries.named[key, version]
 
 
-def _open_in_reverse(store: Store, listed: Iterable[str]) -> Iterator[WeightFile]:
-    for key in reversed([key for key in listed if key.endswith(".safetensors")]):
-        with suppress(InvalidTensorFile):  # an invalid upload of another tool, which names no entry
-            yield open_weights(store, key)
-
-
-def _check_named(entries: Entries, files: Sequence[WeightFile | None]) -> None:
-    # Read the entries after the files, so that a concurrent release's charge is always seen.
-    known = {sha256(entry) for entry in entries.under(keys.LEDGERS).values()}
-    for file in files:
-        entry = file.layout.metadata.get(ENTRY) if file else None
-        if file and entry is not None and entry not in known:
-            raise LedgerError(
-                f"{file.key} in {file.store.url} was released under the ledger entry {entry}, which is missing from "
-                "the privacy ledger; restore the ledger: nothing is released without it"
-            )
+def _open_in_reverse(store: Store, listed: Sequence[str]) -> Iterator[WeightFile]:
+    for key in reversed(listed):
+        if key.endswith(".safetensors"):
+            with suppress(InvalidTensorFile):  # an invalid upload of another tool, which names no entry
+                yield open_weights(store, key)

@@ -1,24 +1,40 @@
 """One round's use of the privacy ledger: checked before training, and charged before anything is stored."""
 
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from fedbucket.client.ledger.entries import Entries
-from fedbucket.client.ledger.ledger import Ledger, Spending, events_of
-from fedbucket.client.ledger.releases import check_releases, check_uploads, record_release, refuse_second_release
+from fedbucket.client.ledger.chain import Chain
+from fedbucket.client.ledger.entries import Entries, Snapshot
+from fedbucket.client.ledger.ledger import Ledger, Spending
+from fedbucket.client.ledger.releases import (
+    Witness,
+    list_release_witnesses,
+    list_upload_witnesses,
+    record_release,
+    refuse_second_release,
+    require_charged_releases,
+    require_entries,
+)
+from fedbucket.client.ledger.totals import NO_COST, compose_costs
 from fedbucket.client.privacy.accounting import epsilon
 from fedbucket.client.privacy.mechanisms import Mechanism
 from fedbucket.client.privacy.noise import Source
 from fedbucket.client.table_choice import list_same_persons
 from fedbucket.exchange import keys
-from fedbucket.exchange.errors import LedgerError
+from fedbucket.exchange.errors import BudgetExceeded, LedgerError
 from fedbucket.exchange.settings import Budget, ClientSettings, FederationSettings
 from fedbucket.exchange.stores import Store
 
 
 @dataclass(frozen=True)
 class RoundAccount:
-    """The ledger operations of one client in one round."""
+    """The ledger operations of one client in one round.
+
+    Attributes:
+        check_consortiums: raises LedgerError if a ledger lacks the charges of a study that a parent bucket shows.
+    """
 
     client: ClientSettings
     state: Store
@@ -26,16 +42,30 @@ class RoundAccount:
     round: int
     mechanism: Mechanism
     entries: Entries | None = None
+    check_consortiums: Callable[[], None] = lambda: None
+    _releases: list[Witness] = field(default_factory=list, init=False, compare=False)
+    _uploads: list[Witness] = field(default_factory=list, init=False, compare=False)
 
-    def check(self, parent: Store) -> None:
+    def check(self, parent: Store, *, charge_follows: bool = False) -> None:
         """Raise BudgetExceeded or LedgerError if the round cannot be charged; write nothing.
 
         Args:
             parent: the parent bucket. The ledger must cover the client's earlier uploads there.
+            charge_follows: whether `charge` will repeat these checks on a fresh listing. The ledger as this process
+                last saw it is then enough to pass, but never to refuse.
         """
-        check_releases(self.state, self._ledger.entries)
-        check_uploads(self._ledger.entries, parent, self.settings.name, self.client.id)
-        refuse_second_release(self._ledger, keys.Release(self.settings.name, self.round), self.settings.sha256)
+        entries = self._snapshot.entries
+        is_warm = entries.last_seen is not None
+        last_closed = self.round - 1 if is_warm and self.round > 0 else None
+        self.check_consortiums()
+        self._releases[:] = list_release_witnesses(self.state, entries)
+        self._uploads[:] = list_upload_witnesses(parent, self.settings.name, self.client.id, last_closed)
+        if charge_follows and is_warm:
+            with suppress(BudgetExceeded, LedgerError):
+                self._check_history()
+                self._ledger.check(self._budget, self._spending)
+                return
+        self._check_fresh_history()
         self._ledger.check(self._budget, self._spending)
 
     def charge(self, model_sha256: str) -> str:
@@ -44,6 +74,7 @@ class RoundAccount:
         Args:
             model_sha256: the digest of the global model that was trained.
         """
+        self._check_fresh_history()
         return self._ledger.charge(self._budget, replace(self._spending, model_sha256=model_sha256))
 
     def record_release(self, release: keys.Release, data: bytes) -> None:
@@ -53,20 +84,40 @@ class RoundAccount:
     def spent(self) -> dict[str, float]:
         """Return δ, and the ε at that δ of this round and of the federation so far, for the update's metadata."""
         delta = self.mechanism.privacy.delta
-        charges = self._ledger.charges(self._spending.settings_sha256)
+        cost = self.chain().costs.get(self.settings.sha256, NO_COST)
         return {
             "delta": delta,
             "epsilon_round": epsilon(self.mechanism.events, delta),
-            "epsilon_federation": epsilon(events_of(charges), delta),
+            "epsilon_federation": compose_costs([cost], delta),
         }
 
     def accuracy(self, correct: int, normals: Source) -> float:
         """Return the noised accuracy. Its privacy cost is part of the round's charge."""
         return self.mechanism.release_accuracy(correct, normals)
 
+    def chain(self) -> Chain:
+        """Return the ledger as of the last check or charge."""
+        return self._ledger.chain()
+
+    def _check_fresh_history(self) -> None:
+        self._snapshot.refresh()  # after the witnesses were listed, so that a concurrent release's charge is seen
+        if self._snapshot.was_rewritten:
+            self.check_consortiums()
+        self._check_history()
+
+    def _check_history(self) -> None:
+        """Raise LedgerError if the ledger lacks an earlier release's charge, or this round's release is lost."""
+        require_charged_releases(self.state, self._snapshot, self._releases)
+        require_entries(self._snapshot, self._uploads)
+        refuse_second_release(self._ledger, keys.Release(self.settings.name, self.round), self.settings.sha256)
+
+    @cached_property
+    def _snapshot(self) -> Snapshot:
+        return Snapshot(self.entries or Entries(self.state))
+
     @cached_property
     def _ledger(self) -> Ledger:
-        return Ledger(self.state, self.client.dataset, self.entries)
+        return Ledger(self.state, self.client.dataset, self._snapshot.entries, self._snapshot)
 
     @property
     def _budget(self) -> Budget:

@@ -10,6 +10,7 @@ from fedbucket.client.ledger.chain import (
     Genesis,
 )
 from fedbucket.client.ledger.charges import Spending, events_of
+from fedbucket.client.ledger.totals import compose_costs
 from fedbucket.client.privacy.accounting import (
     epsilon,
     epsilon_without_masks,
@@ -77,11 +78,10 @@ def _same_events(earlier: Sequence[Charged], events: Sequence[Charged]) -> bool:
 
 def check_reservations(budget: Budget, chain: Chain, charge: Charge) -> None:
     """Raise BudgetExceeded if an unreserved charge would use budget that is reserved for another study."""
-    reserved = chain.reserved_charges()
-    if any((each.settings_sha256, each.round) == (charge.settings_sha256, charge.round) for each in reserved):
+    if chain.is_reserved(charge.settings_sha256, charge.round):
         return
-    others = [each for each in reserved if each.settings_sha256 != charge.settings_sha256]
-    if others and epsilon(events_of([*chain.charges.values(), *others, charge]), budget.delta) > budget.epsilon:
+    others = [reserved for reserved in chain.reserved_charges() if reserved.settings_sha256 != charge.settings_sha256]
+    if others and not _can_pay(budget, chain, [*others, charge]):
         studies = ", ".join(sorted({each.federation for each in others}))
         raise BudgetExceeded(
             f"round {charge.round} of {charge.federation} needs budget that is reserved for {studies}; the budget is "
@@ -89,11 +89,30 @@ def check_reservations(budget: Budget, chain: Chain, charge: Charge) -> None:
         )
 
 
+def check_next_charge(budget: Budget, chain: Chain, charge: Charge) -> None:
+    """Raise BudgetExceeded if one more charge would take the ledger beyond its budget."""
+    if not _can_pay(budget, chain, [charge]):
+        raise BudgetExceeded(_describe_excess(budget, [*chain.charges.values(), charge]))
+
+
 def check_budget(budget: Budget, charges: list[Charge]) -> None:
+    """Raise BudgetExceeded if these charges together exceed the budget."""
+    if epsilon(events_of(charges), budget.delta) > budget.epsilon:
+        raise BudgetExceeded(_describe_excess(budget, charges))
+
+
+def _can_pay(budget: Budget, chain: Chain, further: Sequence[Charge]) -> bool:
+    costs = dict(chain.costs)
+    for charge in further:
+        charge.add_to(costs)
+    return compose_costs(costs.values(), budget.delta) <= budget.epsilon
+
+
+def _describe_excess(budget: Budget, charges: list[Charge]) -> str:
     events = events_of(charges)
-    if (spent := epsilon(events, budget.delta)) > budget.epsilon:
-        alone = if_masks_fail(epsilon_without_masks(events, budget.delta), budget.in_words)
-        raise BudgetExceeded(
-            f"round {charges[-1].round} of {charges[-1].federation} would take the privacy ledger to ε = {spent:.4g}, "
-            f"but the budget is {budget.epsilon:g} ({budget.in_words}){alone}"
-        )
+    spent = epsilon(events, budget.delta)
+    unmasked = if_masks_fail(epsilon_without_masks(events, budget.delta), budget.in_words)
+    return (
+        f"round {charges[-1].round} of {charges[-1].federation} would take the privacy ledger to ε = {spent:.4g}, "
+        f"but the budget is {budget.epsilon:g} ({budget.in_words}){unmasked}"
+    )

@@ -3,6 +3,7 @@
 The spent ε does not depend on that number, but the ε if secure aggregation fails does.
 """
 
+from itertools import islice
 from typing import TypeVar
 
 from fedbucket.client.ledger.chain import Chain, Charge, ReservedRounds, SampledCharge
@@ -37,14 +38,22 @@ def note_shared_noise(state: Store, dataset: str, spending: Spending) -> None:
             put(state, str(keys.SharedNoise(dataset, digest)), note.to_bytes())
 
 
-def apply_shared_noise(chain: Chain, dataset: str, entries: Entries) -> None:
+def apply_shared_noise(chain: Chain, dataset: str, entries: Entries, earlier: Chain) -> None:
     """Give the chain's sampled charges and reservations the number of clients in their notes.
+
+    Args:
+        earlier: the start of the same chain, whose entries have their numbers already.
 
     Raises:
         InvalidDocument: the note of a charge is lost or damaged, so the ε if secure aggregation fails would be too low.
     """
-    charges = {digest: charge for digest, charge in chain.charges.items() if _is_sampled(charge)}
-    reservations = [reserved for reserved in chain.reservations.values() if any(map(_is_sampled, reserved.rounds))]
+    new_charges = islice(reversed(chain.charges.items()), len(chain.charges) - len(earlier.charges))
+    charges = {digest: charge for digest, charge in new_charges if _is_sampled(charge)}
+    reservations = []
+    for digest, reservation in chain.reservations.items():
+        is_new = reservation is not earlier.reservations.get(digest)
+        if is_new and any(map(_is_sampled, reservation.rounds)):
+            reservations.append(reservation)
     if not charges and not reservations:
         return
     shared_by = _read_notes(dataset, entries)

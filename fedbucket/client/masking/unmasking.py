@@ -4,8 +4,9 @@ from contextlib import suppress
 from functools import partial
 
 from fedbucket.client.context import Client
+from fedbucket.client.ledger.entries import Snapshot
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.client.ledger.releases import check_releases
+from fedbucket.client.ledger.releases import snapshot_checked_ledgers
 from fedbucket.client.masking.answer import answer_for, check_cohort
 from fedbucket.client.masking.party import Party
 from fedbucket.client.masking.upload import masked_file
@@ -51,11 +52,14 @@ def answer(
     check_cohort(party, request, _own_body(client.state, settings.name, request.round))
     answered = answer_for(party, request)
     decided = Unmasked(federation=settings.name, round=request.round, cohort_sha256=answered.cohort_sha256)
-    _open_ledger(client, settings).note_unmasked(settings.sha256, request.round, answered.cohort_sha256)
+    _read_fresh_ledger(client, settings).note_unmasked(settings.sha256, request.round, answered.cohort_sha256)
     key = str(keys.Unmasked(settings.name, request.round))
-    with suppress(AlreadyExists):  # the first decision wins
+    try:
         client.state.create(key, decided.to_bytes())
-    if Unmasked.from_bytes(client.state.read(key), key) != decided:
+        recorded = decided
+    except AlreadyExists:  # the first decision wins
+        recorded = Unmasked.from_bytes(client.state.read(key), key)
+    if recorded != decided:
         raise SecondCohort(
             f"{client.settings.id} already revealed its shares for another cohort of round {request.round} of "
             f"{settings.name}; with those for a second one, the parent could read single updates"
@@ -63,34 +67,49 @@ def answer(
     return answered.to_bytes()
 
 
-def _open_ledger(client: Client, settings: FederationSettings) -> Ledger:
-    """Return the ledger that records the cohorts for which the client has revealed shares.
+def _open_ledger(client: Client, settings: FederationSettings) -> str:
+    """Return the name of the ledger that records the cohorts for which the client has revealed shares.
 
     This is the data set's ledger. Without differential privacy there is none, so the federation gets its own.
     """
     if settings.guarantee is not None:
-        return Ledger(client.state, client.settings.dataset, client.entries)
-    ledger = Ledger(client.state, keys.masks_account(settings.name), client.entries)
+        return client.settings.dataset
+    name = keys.masks_account(settings.name)
+    if exists(client.state, str(keys.LedgerEntry(name, 0))):
+        return name
     given = (keys.releases(settings.name), keys.unmasked(settings.name))
     if not any(True for prefix in given for _ in client.state.list(prefix)):
-        with suppress(LedgerError):  # already opened by a crashed attempt or by another process
-            ledger.open("client", "replace-one", client.random_bytes(32))
-    return ledger
+        with suppress(LedgerError):  # already opened by another process
+            Ledger(client.state, name).open("client", "replace-one", client.random_bytes(32))
+    return name
+
+
+def _read_fresh_ledger(client: Client, settings: FederationSettings) -> Ledger:
+    """Return that ledger from one fresh listing.
+
+    Raises:
+        LedgerError: it was truncated, so a new entry would take the position of one that must be restored.
+    """
+    name = _open_ledger(client, settings)
+    if settings.guarantee is not None:
+        snapshot = snapshot_checked_ledgers(client.state, client.entries)
+    else:
+        snapshot = Snapshot(client.entries)
+        snapshot.refresh()
+    return Ledger(client.state, name, client.entries, snapshot)
 
 
 def _refuse_lost_state(client: Client, parent: Store, settings: FederationSettings, round_: int) -> None:
-    """Raise LedgerError if the client has uploaded an update for the round that is missing from its private state.
-
-    A truncated ledger is refused too: a new entry would take the position of one that must be restored.
-    """
+    """Raise LedgerError if the client's upload for the round is missing from its private state."""
     update, release = keys.Answer(settings.name, client.settings.id, round_), keys.Release(settings.name, round_)
+    if exists(client.state, str(release)):
+        return
+    # Look for the release again: another process may have stored and uploaded it in between.
     if exists(parent, str(update)) and not exists(client.state, str(release)):
         raise LedgerError(
             f"{update} is in {parent.url}, and {release} is missing in {client.state.url}: private state was lost, or "
             "rolled back; restore it: shares are never revealed twice"
         )
-    if settings.guarantee is not None:
-        check_releases(client.state, client.entries)
 
 
 def _party(client: Client, agreement: Agreement, settings: FederationSettings, round_: int, model_sha256: str) -> Party:

@@ -96,20 +96,28 @@ def epsilon(events: Sequence[PrivacyEvent], delta: float) -> float:
     Raises:
         ValueError: δ is not inside (0, 1).
     """
-    return _compose_epsilon(events, delta, is_coarse=False)
+    return epsilon_of_repeated([(event, 1) for event in events], delta)
 
 
-def _compose_epsilon(events: Sequence[PrivacyEvent], delta: float, *, is_coarse: bool) -> float:
+def epsilon_of_repeated(
+    repeated: Iterable[tuple[PrivacyEvent, int]], delta: float, *, is_coarse: bool = False
+) -> float:
+    """As `epsilon`, for pairs of an event and the number of times that it occurs.
+
+    Args:
+        is_coarse: whether a coarser discretisation is enough, which is faster and rounds up further.
+    """
     inside_unit_interval("delta", delta)
-    mus, sampled = [0.0], Counter[tuple[float, float]]()
-    for event in events:
+    mus = [0.0]
+    sampled = Counter[tuple[float, float]]()
+    for event, times in repeated:
         match event:
             case GaussianRelease(multiplier):
-                mus.append(1 / multiplier)
+                mus += [1 / multiplier] * times
             case SampledSteps(1, multiplier, steps):
-                mus.append(math.sqrt(steps) / multiplier)
+                mus += [math.sqrt(steps) / multiplier] * times
             case SampledSteps(rate, multiplier, steps):
-                sampled[rate, multiplier] += steps
+                sampled[rate, multiplier] += steps * times
     mu = math.hypot(*mus)
     if not sampled:
         return gaussian_epsilon(mu, delta) if mu else 0.0
@@ -130,4 +138,4 @@ def epsilon_without_masks(events: Sequence[PrivacyEvent], delta: float) -> float
         return None
     unshared = [replace(event, noise_multiplier=event.own_multiplier, shared_by=1) for event in events]
     has_sampled_rounds = any(isinstance(event, SampledSteps) for event in shared)
-    return _compose_epsilon(unshared, delta, is_coarse=has_sampled_rounds)
+    return epsilon_of_repeated([(event, 1) for event in unshared], delta, is_coarse=has_sampled_rounds)

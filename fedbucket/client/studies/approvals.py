@@ -78,6 +78,14 @@ def find_departure(store: Store, federation: str, client: str) -> DepartureCode 
     return departure.reason if departure else None
 
 
+def drop_closed_studies(member: Member, consortium: str, studies: list[str]) -> list[str]:
+    """Return the studies that the member has not closed, from one listing instead of one request per study."""
+    if not studies:
+        return []
+    stored = {info.key for info in member.state.list(keys.kept_decisions(consortium))}
+    return [study for study in studies if str(keys.Closed(study)) not in stored]
+
+
 def has_ended(member: Member, federation: str) -> bool:
     """Return whether the client will release nothing more to a study, whatever the parent does."""
     if exists(member.state, str(keys.Closed(federation))):

@@ -19,6 +19,7 @@ from fedbucket.client.studies.approvals import (
     check_approval,
     check_approval_is_own,
     departure_reason,
+    drop_closed_studies,
     find_approval,
     has_ended,
 )
@@ -112,7 +113,7 @@ def _advance_study(member: Member, federation: str, on_ready: Callable[[], None]
 def list_open_studies(member: Member, consortium: str) -> list[str]:
     """Return the studies in the parent bucket that the member has not closed."""
     studies = list_studies(member.open_parent(consortium), consortium)
-    return [name for name in studies if not exists(member.state, str(keys.Closed(name)))]
+    return drop_closed_studies(member, consortium, studies)
 
 
 def _list_unless_waiting(member: Member, consortium: str) -> list[str]:

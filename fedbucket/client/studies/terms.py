@@ -63,7 +63,7 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
         opening.masking_context,
         is_approved=lambda: not has_ended(member, settings.name),
         approved_rounds=min(limit for limit in limits if limit is not None),
-        check_ledger=partial(require_complete_ledger, member.client, settings.name),
+        check_ledger=partial(require_complete_ledger, member.client, settings.name, in_round=True),
         check_table=partial(require_bound_table, member, settings),
         fix_table=partial(require_bound_table, member, settings, is_releasing=True),
     )

@@ -10,7 +10,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from fedbucket.client.context import Client
-from fedbucket.client.ledger.ledger import ENTRY, read_chains
+from fedbucket.client.ledger.chain import Chain
+from fedbucket.client.ledger.entries import Snapshot
+from fedbucket.client.ledger.ledger import ENTRY, list_chains, read_chains
 from fedbucket.client.ledger.without_dp import record_without_dp
 from fedbucket.client.studies.bindings import BoundTable
 from fedbucket.client.table_choice import find_table_name
@@ -58,11 +60,15 @@ class _Recorded:
         return study in self.studies and all((study, round_) in self.rounds for round_ in uploaded)
 
 
-def require_complete_ledger(client: Client, study: str) -> None:
-    """Raise LedgerError if charges are missing. Only the bucket of this study's consortium must be reachable."""
+def require_complete_ledger(client: Client, study: str, *, in_round: bool = False) -> None:
+    """Raise LedgerError if charges are missing. Only the bucket of this study's consortium must be reachable.
+
+    Args:
+        in_round: as for `compare_ledger`.
+    """
     for membership in client.settings.consortium:
         try:
-            compare_ledger(client, membership)
+            compare_ledger(client, membership, in_round=in_round)
         except (StoreError, OSError):
             if membership.name == keys.consortium_of(study):
                 raise
@@ -70,22 +76,34 @@ def require_complete_ledger(client: Client, study: str) -> None:
         raise LedgerError(problem)
 
 
-def compare_ledger(client: Client, membership: Membership) -> None:
-    """Record each study of a consortium whose charges are missing, and copy its settings. Reads the parent bucket."""
+def compare_ledger(client: Client, membership: Membership, *, in_round: bool = False) -> None:
+    """Record each study of a consortium whose charges are missing, and copy its settings. Reads the parent bucket.
+
+    Args:
+        in_round: skip the studies that this process knows to be charged or free. A round lists the ledgers before its
+            charge, and repeats this comparison if they have lost an entry.
+    """
     parent = client.open_parent(Agreement(federation=membership.name, task="", parent=membership.parent))
     uploads = _list_uploads(parent, membership.name, client.settings.id)
+    if in_round:
+        uploads = _drop_known_studies(client, uploads)
+        if not uploads:
+            return
     recorded = _read_ledgers(client)  # after the listing, so that a concurrent upload's charge is seen
     for study, uploaded in uploads.items():
         if recorded.covers(study, uploaded) or exists(client.state, str(keys.Uncharged(study))):
             continue
         decision = None if uploaded else _read_own_decision(client, parent, study)
         if decision is not None and decision.answer != "ready":  # it cost nothing, and may be too new to be read
+            client.entries.free_studies[study] = uploaded
             continue
         has_copy = exists(client.state, str(keys.Settings(study)))
         settings = read_settings(client.state if has_copy else parent, study)
         if uploaded and settings.guarantee is None and settings.name == study:
             record_without_dp(client.state, _find_ledger(client, settings), settings)  # a backup may lack that, too
         uncharged = _examine(client, parent, settings, study, uploaded)
+        if uncharged is None and settings.guarantee is None:
+            client.entries.free_studies[study] = uploaded
         if uncharged is None or recorded.covers(study, uncharged.uploaded_rounds):
             continue
         if not has_copy:
@@ -135,8 +153,25 @@ def _list_uploads(parent: Store, consortium: str, client: str) -> dict[str, tupl
     return {study: tuple(uploaded) for study, uploaded in rounds.items() if keys.consortium_of(study)}
 
 
+def _drop_known_studies(client: Client, uploads: dict[str, tuple[int, ...]]) -> dict[str, tuple[int, ...]]:
+    """Return the uploads without the studies that are free, or that the ledgers covered when they were last seen."""
+    try:
+        recorded = _summarise_chains(list_chains(client.state, Snapshot(client.entries)))
+    except LedgerError:  # the ledger may have been repaired since
+        return uploads
+    remaining = {}
+    for study, uploaded in uploads.items():
+        is_free = client.entries.free_studies.get(study) == uploaded
+        if not is_free and not recorded.covers(study, uploaded):
+            remaining[study] = uploaded
+    return remaining
+
+
 def _read_ledgers(client: Client) -> _Recorded:
-    chains = read_chains(client.state, client.entries)
+    return _summarise_chains(read_chains(client.state, client.entries))
+
+
+def _summarise_chains(chains: list[Chain]) -> _Recorded:
     rounds = {(charge.federation, charge.round) for chain in chains for charge in chain.charges.values()}
     reserved = {study for chain in chains for study in chain.ever_reserved}
     return _Recorded(reserved | {study for study, round_ in rounds if round_ == 0}, rounds)

@@ -1,0 +1,57 @@
+"""A round's cohort and unmasking outcome: records that several calls may compute, and of which the first one counts."""
+
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from fedbucket.exchange.errors import AlreadyExists, NotFound
+from fedbucket.exchange.records import Cohort, Outcome
+from fedbucket.exchange.stores import ObjectInfo, Store
+
+_Record = TypeVar("_Record", Cohort, Outcome)
+
+
+@dataclass(frozen=True)
+class Frozen(Generic[_Record]):
+    """A stored record.
+
+    Attributes:
+        info: its age by the store's clock; None if this call has just created it.
+    """
+
+    record: _Record
+    info: ObjectInfo | None = None
+
+    @property
+    def is_new(self) -> bool:
+        """Whether this call has created the record."""
+        return self.info is None
+
+    def is_younger_than(self, seconds: float) -> bool:
+        """Return whether the record was created within the last `seconds`."""
+        return self.info is None or self.info.is_younger_than(seconds)
+
+    def falls_to(self, event_id: str, time_limit: float) -> bool:
+        """Return whether a call must act on the record: its event froze it, or the call that did has timed out."""
+        return self.record.frozen_by == event_id or not self.is_younger_than(time_limit)
+
+
+def find_frozen(store: Store, key: str, kind: type[_Record]) -> Frozen[_Record] | None:
+    """Return the record at `key`; None if there is none."""
+    try:
+        return _read_frozen(store, key, kind)
+    except NotFound:
+        return None
+
+
+def freeze_record(store: Store, key: str, record: _Record) -> Frozen[_Record]:
+    """Store `record` unless another call was first, and return the record that counts."""
+    try:
+        store.create(key, record.to_bytes())
+    except AlreadyExists:
+        return _read_frozen(store, key, type(record))
+    return Frozen(record)
+
+
+def _read_frozen(store: Store, key: str, kind: type[_Record]) -> Frozen[_Record]:
+    info = store.stat(key)
+    return Frozen(kind.from_bytes(store.read(key), key), info)

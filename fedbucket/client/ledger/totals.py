@@ -1,0 +1,56 @@
+"""The running totals of a ledger's charges, so that checking a new charge does not go through all earlier ones.
+
+A federation's settings fix which rows it holds out. A row is therefore read either by its training rounds or by its
+evaluation rounds, and only the costlier of the two totals counts (parallel composition). Federations add up.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+
+from fedbucket.client.privacy.accounting import PrivacyEvent, epsilon_of_repeated
+
+
+@dataclass(frozen=True)
+class _Total:
+    """How often each event was charged, and the sum of 1/z² over all of them."""
+
+    events: Counter[PrivacyEvent] = field(default_factory=Counter)
+    mu_squared: float = 0.0
+
+    def plus(self, events: Sequence[PrivacyEvent]) -> "_Total":
+        counts = self.events.copy()
+        counts.update(events)
+        added = sum(event.noise_multiplier**-2 for event in events)
+        return _Total(counts, self.mu_squared + added)
+
+
+@dataclass(frozen=True)
+class FederationCost:
+    """The totals of one federation's training rounds and evaluation rounds."""
+
+    training: _Total = field(default_factory=_Total)
+    evaluation: _Total = field(default_factory=_Total)
+
+    @property
+    def evaluation_costs_more(self) -> bool:
+        """Whether the evaluation rounds count, and the training rounds do not."""
+        return self.evaluation.mu_squared > self.training.mu_squared
+
+    def plus(self, events: Sequence[PrivacyEvent], *, held_out: bool) -> "FederationCost":
+        """Return the cost with one more round."""
+        if held_out:
+            return replace(self, evaluation=self.evaluation.plus(events))
+        return replace(self, training=self.training.plus(events))
+
+
+NO_COST = FederationCost()
+
+
+def compose_costs(costs: Iterable[FederationCost], delta: float) -> float:
+    """Return the ε of these federations together at `delta`."""
+    repeated: list[tuple[PrivacyEvent, int]] = []
+    for cost in costs:
+        counted = cost.evaluation if cost.evaluation_costs_more else cost.training
+        repeated.extend(counted.events.items())
+    return epsilon_of_repeated(repeated, delta)

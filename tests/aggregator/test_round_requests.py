@@ -1,0 +1,35 @@
+"""The storage requests of a private, masked round of three clients with warm instances."""
+
+import pytest
+
+from fedbucket.exchange import keys
+from tests.support.warm import start_private_federation
+
+
+@pytest.fixture(scope="module")
+def requests():
+    federation = start_private_federation(rounds=25)
+    return {round_: federation.count_round(round_) for round_ in (3, 23)}
+
+
+def count(requests, party, start=""):
+    return sum(times for (who, call), times in requests.items() if who == party and call.startswith(start))
+
+
+@pytest.mark.parametrize(("party", "limit"), [("alder", 40), ("parent", 100)])
+def test_requests_are_few_and_do_not_grow(requests, party, limit):
+    assert 0 < count(requests[3], party) <= limit
+    assert count(requests[23], party) == count(requests[3], party)
+
+
+def test_the_ledger_is_listed_for_the_charge_and_for_the_shares(requests):
+    assert count(requests[23], "alder", "list ledger/") == 2
+
+
+def test_the_parent_downloads_an_update_once(requests):
+    assert count(requests[23], "parent", f"read_into {keys.Answer('orchard', 'alder', 23)}") == 1
+
+
+@pytest.mark.parametrize("prefix", [keys.models("orchard"), keys.updates("orchard", "alder")])
+def test_nobody_lists_all_rounds_in_the_parent_bucket(requests, prefix):
+    assert f"list {prefix}" not in [call for _, call in requests[23]]

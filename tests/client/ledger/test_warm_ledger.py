@@ -1,0 +1,137 @@
+"""A warm instance refuses a damaged or restored ledger, although it remembers a sound one."""
+
+from dataclasses import replace
+
+import pytest
+
+from fedbucket.client import rounds
+from fedbucket.client.ledger.chain import Chain
+from fedbucket.client.ledger.ledger import ENTRY, Ledger, Spending, events_of
+from fedbucket.client.ledger.totals import compose_costs
+from fedbucket.client.privacy.accounting import GaussianRelease, epsilon
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import LedgerError
+from fedbucket.exchange.stores import exists
+from fedbucket.exchange.weights import layout
+from tests.support.arithmetic import FIRST
+from tests.support.buckets import contents
+from tests.support.settings import client_settings
+from tests.support.warm import start_private_federation
+
+ROUND = 2
+ENTRIES_PER_ROUND = 3
+
+
+@pytest.fixture
+def federation():
+    federation = start_private_federation(rounds=4)
+    federation.advance_to(keys.Model("orchard", ROUND))
+    return federation
+
+
+def charge_elsewhere(federation, multiplier):
+    budget = client_settings("alder", federation.settings).budget.model_copy(update={"epsilon": 1e9})
+    spending = Spending("meadow", "e" * 64, 0, "test", (GaussianRelease(multiplier),))
+    return Ledger(federation.states["alder"], "data").charge(budget, spending)
+
+
+def alter_an_entry(federation):
+    state = federation.states["alder"]
+    key = str(keys.LedgerEntry("data", 1))
+    state.replace(key, state.read(key).replace(b"orchard", b"orchart"))
+
+
+def remove_an_entry(federation):
+    federation.states["alder"].remove(str(keys.LedgerEntry("data", 2)))
+
+
+def truncate(federation):
+    state = federation.states["alder"]
+    for info in list(state.list(keys.LEDGERS))[1 + ENTRIES_PER_ROUND :]:
+        state.remove(info.key)
+
+
+def restore_a_backup(federation):
+    truncate(federation)
+    for round_ in (1, 2):
+        federation.states["alder"].remove(str(keys.Release("orchard", round_)))
+        federation.states["alder"].remove(str(keys.Unmasked("orchard", round_)))
+
+
+def lose_the_charge_of_another_process(federation):
+    """The ledger is again exactly what the warm instance remembers."""
+    state = federation.states["alder"]
+    charge = charge_elsewhere(federation, 1000.0)
+    state.create(str(keys.Release("meadow", 0)), layout.dump(FIRST, {ENTRY: charge}))
+    state.remove(list(state.list(keys.LEDGERS))[-1].key)
+
+
+DAMAGES = [alter_an_entry, remove_an_entry, truncate, restore_a_backup, lose_the_charge_of_another_process]
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_nothing_is_released_until_the_ledger_is_repaired(federation, damage):
+    state = federation.states["alder"]
+    sound = contents(state)
+    damage(federation)
+    with pytest.raises(LedgerError):
+        rounds.train(federation.client("alder"), "orchard", ROUND)
+    assert not exists(state, str(keys.Release("orchard", ROUND)))
+
+    state.remove(str(keys.Release("meadow", 0)))
+    for key, content in sound.items():
+        state.replace(key, content)
+    assert rounds.train(federation.client("alder"), "orchard", ROUND) == keys.Answer("orchard", "alder", ROUND)
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_no_shares_are_revealed(federation, damage):
+    federation.advance_to(keys.UnmaskTicket("orchard", ROUND))
+    damage(federation)
+    with pytest.raises(LedgerError):
+        rounds.unmask(federation.client("alder"), "orchard", ROUND)
+    assert not exists(federation.parent_bucket, str(keys.UnmaskAnswer("orchard", "alder", ROUND)))
+
+
+def test_a_backup_that_is_restored_during_training_is_detected(federation):
+    client = federation.client("alder")
+
+    def learn(assignment):
+        restore_a_backup(federation)
+        return client.learn(assignment)
+
+    with pytest.raises(LedgerError):
+        rounds.train(replace(client, learn=learn, known_entries=client.entries), "orchard", ROUND)
+
+
+def test_budget_that_another_process_spent_is_counted(federation):
+    charge_elsewhere(federation, 0.01)
+    assert rounds.train(federation.client("alder"), "orchard", ROUND).withdrawn
+
+
+@pytest.mark.parametrize("stray", ["ledger/data", "ledger/dat", "ledger/data-old/notes.txt"])
+def test_a_stray_file_beside_the_ledger_is_ignored(federation, stray):
+    federation.states["alder"].create(stray, b"")
+    assert rounds.train(federation.client("alder"), "orchard", ROUND) == keys.Answer("orchard", "alder", ROUND)
+
+
+def test_two_instances_can_take_turns(federation):
+    rounds.train(federation.cold_client("alder"), "orchard", ROUND)
+    federation.run()
+    chain = Ledger(federation.states["alder"], "data").chain()
+    assert [charge.round for charge in chain.charges.values()] == [0, 1, 2, 3]
+    assert compose_costs(chain.costs.values(), 1e-5) == epsilon(events_of(chain.charges.values()), 1e-5)
+    assert compose_costs(chain.costs.values(), 1e-5) == pytest.approx(8, rel=1e-4)
+
+
+def test_only_new_entries_are_verified(federation, monkeypatch):
+    verified = []
+    add = Chain.add
+
+    def add_and_note(chain, data, source):
+        verified.append(keys.parse(source).number)
+        add(chain, data, source)
+
+    monkeypatch.setattr(Chain, "add", add_and_note)
+    rounds.train(federation.client("alder"), "orchard", ROUND)
+    assert verified == [7, 8]
