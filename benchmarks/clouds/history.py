@@ -1,0 +1,96 @@
+"""CPU time of a round, by the length of the run and of the privacy ledger: `python -m benchmarks.history`.
+
+A run is `run --simulate` of the private template, without baselines. For a ledger, one client does a masked round's
+bookkeeping in memory, after earlier studies of 20 rounds, each with three entries and one release.
+"""
+
+import logging
+import os
+import time
+from pathlib import Path
+from statistics import fmean
+from tempfile import TemporaryDirectory
+
+import click
+import numpy as np
+
+from benchmarks.printing import publish
+from fedbucket.client.ledger.entries import Entries
+from fedbucket.client.ledger.ledger import ENTRY, Ledger, Spending
+from fedbucket.client.ledger.releases import snapshot_checked_ledgers
+from fedbucket.client.privacy.accounting import GaussianRelease
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.settings import Budget
+from fedbucket.exchange.stores import Store
+from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.exchange.weights import layout
+from fedbucket.local.run import run_federation
+from fedbucket.scaffold import new_federation
+
+_ROUNDS_PER_STUDY = 20
+_ENTRIES_PER_ROUND = 3
+_EVENT = GaussianRelease(1000.0)
+_BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=8.0, delta=1e-5)
+_WARM_UP = 2  # rounds
+
+
+def record_round(state: Store, entries: Entries, number: int) -> None:
+    """Check the ledger and record a charge, a release and a cohort, for the client's `number`-th round overall."""
+    study, round_ = divmod(number, _ROUNDS_PER_STUDY)
+    name = f"valley.study-{study}"
+    digest = sha256(name.encode())
+    ledger = Ledger(state, "data", entries, snapshot_checked_ledgers(state, entries))
+    charge = ledger.charge(_BUDGET, Spending(name, digest, round_, "ornstein-uhlenbeck", (_EVENT,), digest))
+    release = layout.dump({"sum": np.zeros(1)}, {ENTRY: charge})
+    state.create(str(keys.Release(name, round_)), release)
+    ledger.note_released(charge, sha256(release))
+    ledger = Ledger(state, "data", entries, snapshot_checked_ledgers(state, entries))
+    ledger.note_unmasked(digest, round_, digest)
+
+
+def measure_run(rounds: int) -> dict[str, float]:
+    """Return the CPU time of a simulated run, with that of its forks."""
+    with TemporaryDirectory() as scratch:
+        folder = Path(scratch, "study")
+        new_federation(folder, None, 4.0)
+        started = sum(os.times()[:4])
+        run_federation(
+            folder / "federation.toml", folder / "run", baselines=False, simulate=True, changes={"rounds": rounds}
+        )
+        seconds = sum(os.times()[:4]) - started
+    return {"rounds": rounds, "cpu_seconds": round(seconds, 1)}
+
+
+def measure_ledger(size: int) -> dict[str, float]:
+    """Return the CPU time of a round's bookkeeping on a ledger of about `size` entries, warm and cold."""
+    state = MemoryStore(time.time)
+    Ledger(state, "data").open(_BUDGET.unit, _BUDGET.adjacency, bytes(32))
+    entries = Entries(state)
+    rounds = size // _ENTRIES_PER_ROUND
+    seconds = []
+    for number in range(rounds):
+        started = time.process_time()
+        record_round(state, entries, number)
+        seconds.append(time.process_time() - started)
+    warm_seconds = fmean(seconds[-_ROUNDS_PER_STUDY:])
+    started = time.process_time()
+    record_round(state, Entries(state), rounds)
+    cold_seconds = time.process_time() - started
+    return {"entries": size, "warm_cpu_ms": round(1000 * warm_seconds, 1), "cold_cpu_ms": round(1000 * cold_seconds)}
+
+
+@click.command(help=__doc__)
+@click.option("--rounds", "lengths", type=click.IntRange(1), multiple=True, default=(100, 1000), show_default=True)
+@click.option("--entries", "sizes", type=click.IntRange(3), multiple=True, default=(100, 10_000), show_default=True)
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the figures to this file.")
+def main(lengths: tuple[int, ...], sizes: tuple[int, ...], out: Path | None) -> None:
+    logging.disable(logging.WARNING)
+    measure_run(_WARM_UP)  # pays for the imports
+    runs = [measure_run(rounds) for rounds in lengths]
+    ledgers = [measure_ledger(entries) for entries in sizes]
+    publish({"runs": runs, "ledgers": ledgers}, out)
+
+
+if __name__ == "__main__":
+    main()
