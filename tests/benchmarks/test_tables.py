@@ -19,7 +19,7 @@ def test_the_default_private_model_of_a_real_table_is_close_to_pooled_logistic_r
 @pytest.mark.lengthy
 def test_the_comparison_with_boosting_scores_every_model_at_every_site(tmp_path: Path) -> None:
     found = joining.compare(quality.write_shipped_tables(tmp_path)[1], 4.0, repeats=1)
-    for model in ("local_boosting", "federated", "personalized", "pooled_boosting"):
+    for model in ("alone", "federated", "personalized", "pooled"):
         assert len(found[model]["by_site"]) == 4
         assert 0.1 < found[model]["r2"] < 0.6
 
