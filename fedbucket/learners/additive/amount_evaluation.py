@@ -108,3 +108,6 @@ def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterato
     elif Amounts.from_state(state).estimate_lost_share(float(state["level.caps"][0])) > _NOTABLE_LOSS:
         detail = "Its largest amounts exceed what a bounded sum can count, and noise can move their total either way."
         yield Notice("clipped-values", f"{subject} may be too low on average.", detail, _REMEDY)
+    elif low <= 0:  # noise can hide a long tail from the histogram, so its silence alone is no evidence
+        detail = "The held-out rows could not confirm their total."
+        yield Notice("clipped-values", f"{subject} may be off on average.", detail, _REMEDY)

@@ -114,9 +114,8 @@ def _list_warnings(evaluation: Evaluation) -> Iterator[Notice]:
         yield Notice(
             "clipped-values",
             "Predicted over observed is only an upper bound, and the true ratio can be far lower.",
-            f"The bound is {evaluation.metrics[RATIO].ends[1]:.2f}. With amounts capped at "
-            f"{format_significant(evaluation.capping.cap)}, which cuts their tail, "
-            f"the estimate is {evaluation.metrics[RATIO].value:.2f}.",
+            f"The bound is {evaluation.metrics[RATIO].ends[1]:.2f}. Amounts were capped at "
+            f"{format_significant(evaluation.capping.cap)}, which cuts their tail.",
             "Compare both totals on your own rows before you rely on a sum.",
         )
     if evaluation.withheld:

@@ -179,6 +179,17 @@ def test_a_model_with_a_wrong_total_warns(positive, options, warning):
     assert warning in " ".join(fit({"a": draw(3000, positive=positive)}, **options).warnings)
 
 
+def test_a_model_warns_if_held_out_rows_cannot_confirm_its_total():
+    rows = draw(4000)
+    amounts = np.zeros(4000)
+    amounts[:300] = 1
+    amounts[:8] = 2.0 ** np.arange(3, 11)
+    rows = with_values(rows, y=amounts)
+    model = fit({"a": rows}, noise_sd=2.0, held_out=rows.take(np.arange(4000) % 4 == 0))
+    assert measure_ratio(model, rows) < 0.5
+    assert "could not confirm" in " ".join(model.warnings)
+
+
 def test_the_pooled_baseline_knows_the_site():
     effects = fit_sites_without_noise(TABLE, {"a": draw(500), "b": draw(500, unit=800)}).site_effects
     assert np.exp(effects["b"] - effects["a"]) == pytest.approx(8, rel=0.1)
