@@ -18,7 +18,7 @@ from fedbucket.exchange.settings.models import MODELS
 from fedbucket.learners.kinds import list_request_classes, request_named
 from fedbucket.learners.proposals.options import Option
 from fedbucket.learners.proposals.request import ModelRequest
-from fedbucket.learners.proposals.unsupported import NO_FORMULA, NO_SPLINES, NO_WEIGHTS
+from fedbucket.learners.proposals.unsupported import NO_FORMULA, NO_OFFSET, NO_SPLINES, NO_WEIGHTS
 from fedbucket.models.table_model import reword_commands
 from fedbucket.runs.lookup import find_fitted_model
 from fedbucket.runs.run import Run
@@ -26,7 +26,13 @@ from fedbucket.runs.run import Run
 _OWN_FLAGS = {f"--{name}": f"{name}=" for name in ("model", "target", "person", "include", "noun", "epsilon", "sites")}
 _OWN_FLAGS |= {"--no-privacy": "privacy=False", "--site-column": "site=", "--label": "labels=", "--unit": "units="}
 _OWN_FLAGS |= {"--no-secure-aggregation": "secure_aggregation=False", "--task": "task="}
-_UNSUPPORTED = {"formula": NO_FORMULA, "weight": NO_WEIGHTS, "spline": NO_SPLINES, "knots": NO_SPLINES}
+_UNSUPPORTED = {
+    "formula": NO_FORMULA,
+    "weight": NO_WEIGHTS,
+    "spline": NO_SPLINES,
+    "knots": NO_SPLINES,
+    "offset": NO_OFFSET,
+}
 _FLAG_WITH_VALUE = re.compile(
     r"--(task|link|model) (classification|regression|identity|log|additive|glm)\b"
     r"|(?<=pass )--(category|target) ('.*'|\S+)(?=\.$)"

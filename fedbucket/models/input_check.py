@@ -1,6 +1,5 @@
 """Counts of the cells that a model cannot use as written, over all rows that are scored."""
 
-import re
 from collections import Counter
 from collections.abc import Mapping
 from datetime import date
@@ -10,6 +9,7 @@ import numpy as np
 from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import Category, Date, Numeric, Table
 from fedbucket.exchange.settings.cohort import describe_criteria
+from fedbucket.tables.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
 from fedbucket.tables.cells import is_absent, word
 from fedbucket.tables.columns import Parsed
 from fedbucket.tables.encoding import Floats
@@ -19,9 +19,6 @@ from fedbucket.tables.reading import Block
 
 FEWEST_ROWS = 20  # in fewer rows, unusual values may be chance
 _MARGIN = 0.02  # of a learned range, at each end: the ends are noised, and a common value may lie just beyond one
-_LAST_YEAR = 2200  # a later date is a placeholder, or was misread
-_FIRST_YEAR = 1800
-_YEAR_NAME = re.compile(r"(?i)(year|yr)(?![a-z])")
 _NO_WIDTH = 1e-9  # under much noise, a learned range can shrink to the most common value, which reveals no unit
 
 
@@ -106,9 +103,9 @@ class InputCheck:
         """Return which values are calendar dates or years after the model's range. Every model in use meets them."""
         _, high = self._ranges[name]
         if isinstance(self._table.columns[name], Date):
-            return (values > high) & (values < date(_LAST_YEAR, 1, 1).toordinal())
-        if _YEAR_NAME.search(name) and high > _FIRST_YEAR:
-            return (values > high) & (values < _LAST_YEAR)
+            return (values > high) & (values < date(LAST_YEAR, 1, 1).toordinal())
+        if YEAR_NAME.search(name) and high > FIRST_YEAR:
+            return (values > high) & (values < LAST_YEAR)
         return np.zeros(len(values), bool)
 
     def _count_later(self, name: str, values: Floats) -> int:

@@ -18,6 +18,7 @@ _STRAY_SHARE = 0.01  # of the rows, beyond a gap in the values
 _RARE_EVENT = 1 / 3
 _SKEWNESS = 1.0  # an exponential distribution has 2
 _VARIATION = 0.6  # standard deviation over mean. With less, factors and summands are much the same
+_REFUND_SHARE = 0.05  # of the rows, and of the total of the positive amounts
 _SITE_FACTOR = 1.7
 _FEWEST_SITE_ROWS = 30
 
@@ -33,6 +34,12 @@ def is_count(name: str, counts: Seen) -> bool:
     total = counts.words.total()
     if sum(frequencies) < (1 - _STRAY_SHARE) * total:
         return False
+    # A count with excess zeros has a second peak.
+    return _falls_away(frequencies, total) or _falls_away([0, *frequencies[1:]], total)
+
+
+def _falls_away(frequencies: Sequence[int], total: int) -> bool:
+    """Return whether the frequencies fall from their peak to a small share of `total` rows."""
     tail = frequencies[int(np.argmax(frequencies)) :]
     if len(tail) < 3 or tail[-1] > _TAIL_SHARE * total:
         return False
@@ -70,3 +77,16 @@ def explain_log_link(by_site: Sequence[Counter[float]]) -> str | None:
     if means and max(means) > _SITE_FACTOR * min(means):
         return "differs between sites by a factor"
     return None
+
+
+def is_amount_with_refunds(by_site: Sequence[Counter[float]]) -> bool:
+    """Return whether a target would suit the log link but for a few negative values, which change its total little."""
+    pooled = sum(by_site, Counter[float]())
+    negative = Counter({value: rows for value, rows in pooled.items() if value < 0})
+    if not 0 < negative.total() <= _REFUND_SHARE * pooled.total():
+        return False
+    refunded = -sum(value * rows for value, rows in negative.items())
+    paid = sum(value * rows for value, rows in pooled.items() if value > 0)
+    if refunded > _REFUND_SHARE * paid:
+        return False
+    return explain_log_link([site - negative for site in by_site]) is not None

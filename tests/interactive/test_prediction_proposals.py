@@ -65,6 +65,8 @@ def test_an_exposure_stays_a_number_and_must_be_positive():
         ([400, 120, 40, 9, 2, 0, 1], 0, "regression"),
         ([80, 160, 160, 110, 50, 20, 8], 0, "regression"),
         ([550, 45, 5], 0, "regression"),
+        ([400, 210, 330, 180, 90, 30, 20, 9, 9], 0, "regression"),
+        ([400, 60, 200, 40, 150, 30, 20], 0, "classification"),
         ([60] * 10, 0, "classification"),
         ([200, 160, 120, 80, 60], 0, "classification"),
         ([400, 120, 40, 20], 1, "classification"),
@@ -154,6 +156,7 @@ def test_a_date_as_an_input_gets_a_warning():
     [
         ({"formula": "y ~ age"}, TypeError, "inputs="),
         ({"target": "y ~ age"}, RequestError, "inputs="),
+        ({"offset": "age"}, TypeError, "exposure="),
         ({"weights": "age"}, TypeError, "exposure="),
         ({"inputs": ["bs(age, df=4)"]}, RequestError, "model='additive'"),
         ({"inputs": ["ns(age, 3)"], "model": "glm"}, RequestError, "model='additive'"),
@@ -162,3 +165,30 @@ def test_a_date_as_an_input_gets_a_warning():
 def test_an_unsupported_request_names_the_nearest_option(options, error, nearest):
     with pytest.raises(error, match=nearest):
         propose(HEIGHTS, **options)
+
+
+@pytest.mark.parametrize(("first", "is_warned"), [(2010, True), (1, False)])
+def test_a_calendar_year_as_an_input_gets_a_warning(first, is_warned):
+    _, notices = propose(HEIGHTS, {"policy_year": first + np.arange(600) % 13})
+    assert ("cannot be extrapolated" in notices) == is_warned
+
+
+@pytest.mark.parametrize(
+    ("y", "options", "is_warned"),
+    [
+        (np.append(COSTS, [-5, -20]), {}, True),
+        (np.append(COSTS, [-5, -20]), {"link": "identity"}, False),
+        (np.append(COSTS, [-5, -9000]), {}, False),
+        (np.append(HEIGHTS, [-5, -20]), {}, False),
+        (COSTS - 20, {}, False),
+    ],
+)
+def test_an_amount_with_a_few_refunds_names_the_log_link(y, options, is_warned):
+    _, notices = propose(y, **options)
+    assert ("pass link='log'" in notices) == is_warned
+
+
+@pytest.mark.parametrize(("y", "options"), [(COSTS, {"model": "trees", "privacy": False}), (["a", "b", "c"] * 200, {})])
+def test_an_unsuitable_exposure_is_refused_by_its_own_name(y, options):
+    with pytest.raises(RequestError, match=r"^exposure"):
+        propose(y, exposure="age", **options)

@@ -14,13 +14,13 @@ from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD, NEWEST_SOL
 from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.proposals.defaults import ADDITIONS
 from fedbucket.learners.proposals.options import FindModel, Option
-from fedbucket.learners.proposals.prediction_notices import explain_target, warn_of_inputs
+from fedbucket.learners.proposals.prediction_notices import explain_target, warn_of_inputs, warn_of_refunds
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, find_column, retarget
 from fedbucket.tables.normalising import match_name
 from fedbucket.tables.proposal import Proposal, propose
 from fedbucket.tables.sites import Sites
-from fedbucket.tables.target_shapes import explain_log_link
+from fedbucket.tables.target_shapes import explain_log_link, is_amount_with_refunds
 from fedbucket.tables.value_counts import count_numbers
 from fedbucket.wording import some
 
@@ -133,11 +133,14 @@ class PredictionRequest(ModelRequest):
         """Add what the values of a numeric target suggest to a table's content, and return a note on a chosen link."""
         target = content["target"]
         by_site = count_numbers(sites, target)
+        may_choose = not self.link and not self.exposure_column and content["model"] == DEFAULT_MODEL
+        if may_choose and is_amount_with_refunds(by_site):
+            return [warn_of_refunds(target)]
         if min((min(values) for values in by_site if values), default=-1) < 0:
             return []
         content["never_negative"] = True
         reason = explain_log_link(by_site)
-        if reason is None or self.link or self.exposure_column or content["model"] != DEFAULT_MODEL:
+        if reason is None or not may_choose:
             return []
         content["link"] = "log"
         sentence = f"{target!r} is never negative and {reason}, so effects are factors (log link)."
@@ -153,6 +156,7 @@ class PredictionRequest(ModelRequest):
     def _apply_link(self, content: dict[str, Any], schema: Table) -> None:
         """Add the requested link and exposure to a table's content. Rows without a positive exposure are left out."""
         if self.exposure_column is not None:
+            _check_takes_exposure(content)
             content["exposure_column"] = match_name(self.exposure_column, content["columns"])
             content["link"] = "log"
         if self.link is not None:
@@ -193,6 +197,15 @@ def _choose_solver(content: dict[str, Any], is_private: bool) -> None:
     classes = content["columns"][content["target"]].get("levels", ())
     if is_private and content["model"] == DEFAULT_MODEL and len(classes) > 2:
         content.setdefault("solver", NEWEST_SOLVER)
+
+
+def _check_takes_exposure(content: dict[str, Any]) -> None:
+    """Refuse an exposure under its own name, and not under that of the link which it implies."""
+    if content["model"] != DEFAULT_MODEL:
+        problem = f"needs the {DEFAULT_MODEL} model or a Poisson regression, got {content['model']}"
+        raise RequestError("exposure_column", problem, related=["model"])
+    if content["task"] == "classification":
+        raise RequestError("exposure_column", f"needs a numeric target, and {content['target']!r} has classes")
 
 
 def _keep_exposure(proposal: Proposal, content: dict[str, Any], sites: Sites, name: str) -> Proposal:

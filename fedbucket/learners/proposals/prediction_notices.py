@@ -4,12 +4,14 @@ import shlex
 from collections.abc import Collection, Iterator
 
 from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Category, Date
+from fedbucket.exchange.settings import Category, Date, Numeric, Table
 from fedbucket.learners.proposals.request import Scope
+from fedbucket.tables.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
 from fedbucket.tables.codes import find_numeric_codes
 from fedbucket.tables.column_kinds import MANY_CODES
 from fedbucket.tables.proposal import FEWEST_PERSONS, Proposal
 from fedbucket.tables.sites import Sites
+from fedbucket.tables.value_counts import count_numbers
 from fedbucket.wording import series
 
 
@@ -26,6 +28,16 @@ def explain_target(proposal: Proposal, scope: Scope) -> Iterator[Notice]:
     if proposal.has_rare_event and scope.event_level is None:
         remedy = f"For the other, pass --target {shlex.quote(f'{target}={classes[0]}')}."
         yield Notice("proposed-target", f"The event is {classes[1]!r}, the rarer class of {target!r}.", remedy=remedy)
+
+
+def warn_of_refunds(target: str) -> Notice:
+    """Return the warning that a few negative values keep an amount from the log link."""
+    return Notice(
+        "doubtful-column",
+        f"{target!r} looks like an amount, but has a few negative values, so it gets no log link.",
+        "Predictions can then be negative, and a private total far too low.",
+        "To count negative values as 0, pass --link log.",
+    )
 
 
 def warn_of_inputs(proposal: Proposal, sites: Sites, requested: Collection[str]) -> Iterator[Notice]:
@@ -51,10 +63,20 @@ def warn_of_inputs(proposal: Proposal, sites: Sites, requested: Collection[str])
     for name in find_numeric_codes(sites, table):
         remedy = f"If so, pass --category {shlex.quote(name)}."
         yield Notice("doubtful-column", f"{name!r} is read as a quantity, but may hold codes.", remedy=remedy)
-    dates = [repr(name) for name, column in table.features.items() if isinstance(column, Date)]
+    dates = [repr(name) for name in table.features if _is_calendar_time(name, table, sites)]
     if dates:
         yield Notice(
             "doubtful-column",
             f"A calendar date cannot be extrapolated: later values of {series(dates)} count as the last known date.",
             remedy="To predict future rows, use an age, a duration or the month instead.",
         )
+
+
+def _is_calendar_time(name: str, table: Table, sites: Sites) -> bool:
+    """Return whether a column holds dates or calendar years."""
+    column = table.columns[name]
+    if isinstance(column, Date):
+        return True
+    if not isinstance(column, Numeric) or not YEAR_NAME.search(name):
+        return False
+    return all(FIRST_YEAR < value < LAST_YEAR for site in count_numbers(sites, name) for value in site)

@@ -18,6 +18,7 @@ NO_WEIGHTS = (
     "row weights are not supported: for a time or size at risk use --exposure, "
     "and for several rows of one person use --person"
 )
+NO_OFFSET = "an offset is given as the column of the time or size at risk, without a logarithm: use --exposure"
 _SPLINE = re.compile(r"\b(s|bs|ns|cr|cc|te|rcs|p?splines?|poly)\(|(\^|\*\*) ?\d")
 _FORMULA = re.compile(r"[~+*]|\b(C|I|factor)\(")
 
