@@ -2,6 +2,7 @@
 
 import io
 from collections.abc import Sequence
+from copy import deepcopy
 from importlib.util import find_spec
 
 from docx import Document
@@ -10,7 +11,9 @@ from docx.enum.section import WD_ORIENT
 from docx.enum.text import WD_ALIGN_PARAGRAPH
 from docx.oxml import OxmlElement
 from docx.shared import Cm, Emu, Pt, RGBColor
+from docx.table import Table as Grid
 from docx.text.paragraph import Paragraph
+from docx.text.run import Run
 
 from fedbucket.report.svg_files import list_files
 from fedbucket.report.text import plain_text
@@ -109,13 +112,29 @@ def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
     texts = ["\n".join(line[place] for line in lines if place < len(line)) for place in range(len(head))]
     for column, width in zip(grid.columns, _share_width(texts, available), strict=True):
         column.width = Emu(width)
+    grid_element = document.element.xpath("w:body/w:tbl")[-1]
+    blank_rows: dict[tuple[int, bool, bool], object] = {}  # copying a row is several times as fast as formatting one
     for line, row in zip(lines, (None, *table.rows), strict=True):
-        cells = grid.add_row().cells
-        for place, (cell, content) in enumerate(zip(cells, line, strict=False)):
-            _fill_cell(cell.paragraphs[0], content, is_number=place > 0, is_bold=row is None or row.is_strong)
-            cell.paragraphs[0].paragraph_format.keep_with_next = len(lines) <= _MOST_UNBROKEN
-        if row is not None and row.is_indented:
-            cells[0].paragraphs[0].paragraph_format.left_indent = Cm(0.4)
+        is_bold = row is None or row.is_strong
+        is_indented = row is not None and row.is_indented
+        form = (len(line), is_bold, is_indented)
+        if form in blank_rows:
+            grid_element.append(deepcopy(blank_rows[form]))
+        else:
+            _add_blank_row(grid, *form, keep_with_next=len(lines) <= _MOST_UNBROKEN)
+            blank_rows[form] = deepcopy(grid_element[-1])
+        for run_element, content in zip(grid_element[-1].xpath("w:tc/w:p/w:r"), line, strict=False):
+            Run(run_element, grid).text = plain_text(content)
+
+
+def _add_blank_row(grid: Grid, filled: int, is_bold: bool, is_indented: bool, keep_with_next: bool) -> None:
+    """Add a row whose first `filled` cells each have one formatted run without text."""
+    cells = grid.add_row().cells  # type: ignore[no-untyped-call]
+    for place, cell in enumerate(cells[:filled]):
+        _format_cell(cell.paragraphs[0], is_number=place > 0, is_bold=is_bold)
+        cell.paragraphs[0].paragraph_format.keep_with_next = keep_with_next
+    if is_indented:
+        cells[0].paragraphs[0].paragraph_format.left_indent = Cm(0.4)
 
 
 def _share_width(columns: Sequence[str], available: int) -> list[int]:
@@ -130,8 +149,8 @@ def _share_width(columns: Sequence[str], available: int) -> list[int]:
     return [width + spare * share // sum(wanted) for width, share in zip(least, wanted, strict=True)]
 
 
-def _fill_cell(paragraph: Paragraph, content: str, is_number: bool, is_bold: bool) -> None:
+def _format_cell(paragraph: Paragraph, is_number: bool, is_bold: bool) -> None:
     paragraph.alignment = WD_ALIGN_PARAGRAPH.RIGHT if is_number else WD_ALIGN_PARAGRAPH.LEFT
     paragraph.paragraph_format.space_before = paragraph.paragraph_format.space_after = Pt(1.5)
-    run = paragraph.add_run(plain_text(content))
+    run = paragraph.add_run()
     run.bold, run.font.size = is_bold, Pt(9.5)
