@@ -60,9 +60,10 @@ def interpolate_table(first: Position, second: Position, table: Floats) -> Float
 
     def along_second(nodes: NDArray[Any]) -> Floats:
         values = np.asarray(table[nodes, second.lower], np.float64)
-        if second.lower is second.upper:
-            return values
-        return values * (1 - second.fraction) + table[nodes, second.upper] * second.fraction
+        if second.lower is not second.upper:
+            values *= 1 - second.fraction
+            values += table[nodes, second.upper] * second.fraction
+        return values
 
     lower = along_second(first.lower)
     if first.lower is first.upper:
