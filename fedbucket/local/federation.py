@@ -81,7 +81,6 @@ class LocalFederation:
         self._client_jobs: dict[Future[Outcome], Delivery[ObjectCreated] | str] = {}  # a str: a timer's client
         self._evaluation_jobs: dict[Future[Outcome], int] = {}
         self._answers: defaultdict[int, set[str]] = defaultdict(set)
-        self._newest = newest_model(self._store, self._settings.name) or 0  # only this process creates models
         self._timer_due = 0.0
         self._timer_failures: Counter[str] = Counter()  # in a row
         self._deaths = 0
@@ -189,7 +188,6 @@ class LocalFederation:
             case keys.UnmaskRequest():
                 self._timer_due = 0.0  # as for a model
             case keys.Model(_, round_):
-                self._newest = max(self._newest, round_)
                 self._timer_due = 0.0  # clients without an inbox find the model by their timers, which are free here
                 if round_ > 0:
                     self._on_round_completed(round_ - 1)
@@ -220,7 +218,8 @@ class LocalFederation:
 
     def _evaluate_missing(self) -> None:
         """Evaluate the rounds that an interrupted process completed but did not write to the journal."""
-        for round_ in range(self._journal.next_round, self._newest):
+        newest = newest_model(self._store, self._settings.name) or 0
+        for round_ in range(self._journal.next_round, newest):
             self._on_round_completed(round_)
 
     def _fire_timers(self) -> None:
@@ -234,7 +233,7 @@ class LocalFederation:
             self._record_timer_result("the parent", "; ".join(map(str, error.exceptions)))
         else:
             self._record_timer_result("the parent", None)
-        newest = self._newest
+        newest = self._parent.models.find_newest(self._store, self._settings.name) or 0
         asked = set(participants(self._store, self._settings, newest))
         for client in self._settings.roster:
             if self._is_awaited(client, newest, client in asked):
