@@ -1,10 +1,10 @@
 """The executor of `--simulate`: jobs run in this process, where the buckets are, or in short-lived forks of it."""
 
 import gc
+import os
 from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import Future
-from time import process_time
 from types import TracebackType
 from typing import Any
 
@@ -18,9 +18,8 @@ from fedbucket.runs.folder import FederationFolder, RunFolder
 
 _EVALUATIONS = ("evaluate", "last_model")
 _MAX_THREADS = 4  # of an evaluation; a container may see far more cores than it gets
-_MIN_FORK_SECONDS = 0.1  # of CPU time in a batch, from which forking pays off
-_SUMS_FACTOR = 3  # sum rounds need a longer batch: they depend on caches, and what a fork adds to those is lost
-_FIRST_SUM_SECONDS = 0.02  # assumed per client, until a batch has been measured
+_MIN_FORK_SECONDS = 0.3  # of work in a batch, from which a fork repays its page faults and its lost caches
+_FIRST_SUM_SECONDS = 0.02  # assumed for a client of a table study, until a batch has been measured
 
 
 class Simulator(Executor):
@@ -41,10 +40,8 @@ class Simulator(Executor):
         self._learner = LocalSites(federation, run, tasks)
         self._worker = Worker(federation, run, self._learner)
         self._jobs: list[Job] = []
-        self._fork_seconds = _MIN_FORK_SECONDS
         assumed_seconds = _MIN_FORK_SECONDS
         if federation.settings.uses_sums and not self._learner.kind.needs_torch:
-            self._fork_seconds *= _SUMS_FACTOR
             assumed_seconds = _FIRST_SUM_SECONDS
         # A masked round has a long batch and a short one, so a batch resembles the last but one.
         batches_per_round = 1 if federation.settings.secure_aggregation is None else 2
@@ -94,7 +91,7 @@ class Simulator(Executor):
 
     def _divide(self, jobs: list[Job]) -> list[list[Job]]:
         """Return the jobs of this process, and then those of each fork."""
-        is_short = len(jobs) * self._seconds_per_client[0] < self._fork_seconds
+        is_short = len(jobs) * self._seconds_per_client[0] < _MIN_FORK_SECONDS
         has_threads = self._learner.kind.get_threads() > 1  # the task asked for them, and they use the cores
         if is_short or has_threads:
             return [jobs]
@@ -106,10 +103,10 @@ class Simulator(Executor):
         return parts[own:] + parts[:own]
 
     def _answer(self, jobs: Sequence[Job]) -> None:
-        started = process_time()  # not wall time: forks do not help on a busy machine
+        started = _user_seconds()
         for future, arguments in jobs:
             future.set_result(self._worker.attempt("answer", *arguments))
-        self._seconds_per_client.append((process_time() - started) / len(jobs))
+        self._seconds_per_client.append((_user_seconds() - started) / len(jobs))
 
     def _evaluate(self, method: str, *arguments: Any) -> Outcome:
         """Run an evaluation on several threads: no client trains meanwhile."""
@@ -119,6 +116,15 @@ class Simulator(Executor):
             return self._worker.attempt(method, *arguments)
         finally:
             self._learner.kind.set_threads(before)
+
+
+def _user_seconds() -> float:
+    """Return this process's CPU time in user mode.
+
+    System time includes the page faults after a fork, so each fork would seem to justify the next one. Wall time
+    grows on a busy machine, where forks help least.
+    """
+    return os.times().user
 
 
 def _split_by_client(jobs: Sequence[Job], parts: int) -> list[list[Job]]:

@@ -33,7 +33,7 @@ def list_forked_clients(study, monkeypatch, training_seconds):
         return Mock()
 
     clock = accumulate(cycle([0, training_seconds, 0, 0]))
-    monkeypatch.setattr(simulator, "process_time", lambda: next(clock))
+    monkeypatch.setattr(simulator, "_user_seconds", lambda: next(clock))
     monkeypatch.setattr(simulator, "can_fork", lambda _: True)
     monkeypatch.setattr(simulator, "cores", lambda: 2)
     monkeypatch.setattr(simulator, "Fork", fork)
