@@ -42,6 +42,8 @@ class Bucket(MemoryStore):
         known: all bytes that were ever here, by digest.
         twice: keys that were written more than once.
         tampered: keys that somebody replaced or removed, which nobody has the right to.
+        seen: the task, the key and the content of each successful `stat`.
+        listed: the steps at which a task listed a prefix, by both.
     """
 
     def __init__(
@@ -54,6 +56,8 @@ class Bucket(MemoryStore):
         self.known: dict[str, bytes] = {}
         self.twice: list[str] = []
         self.tampered: set[str] = set()
+        self.seen: set[tuple[str, str, bytes]] = set()
+        self.listed: dict[tuple[str, str], list[int]] = {}
         self._scheduler = scheduler
         self._whole_seconds = whole_seconds
         self._created = created
@@ -83,9 +87,12 @@ class Bucket(MemoryStore):
         self.remove(key)
 
     def stat(self, key: str) -> ObjectInfo:
-        return self._told(super().stat(key))
+        info = super().stat(key)
+        self.seen.add((self._task, key, self.read(key)))
+        return self._told(info)
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        self.listed.setdefault((self._task, prefix), []).append(self._scheduler.step)
         return map(self._told, super().list(prefix))
 
     def has(self, key: object) -> bool:
@@ -103,6 +110,10 @@ class Bucket(MemoryStore):
     def bytes_of(self, key: object) -> bytes:
         """Return the bytes that a key was first created with."""
         return self.first[str(key)].data
+
+    @property
+    def _task(self) -> str:
+        return self._scheduler.current.name if self._scheduler.current else ""
 
     def _told(self, info: ObjectInfo) -> ObjectInfo:
         return replace(info, now=float(floor(info.now))) if self._whole_seconds else info

@@ -32,6 +32,7 @@ def check(world: World) -> None:
         _cohort_is_legal(world, round_, cohort)
         _summary_is_of_the_cohort(world, round_, cohort)
         _who_lost_left_the_work(world, round_, cohort)
+        _members_were_in_the_bucket(world, round_, cohort)
         _nobody_was_left_out(world, round_, cohort)
         _tickets_tell_how_it_ended(world, round_, cohort)
     _nothing_follows_the_final_model(world)
@@ -180,6 +181,14 @@ def _who_lost_left_the_work(world: World, round_: int, cohort: Cohort) -> None:
     for made in world.parent.attempts:
         if made.key == model and made.event_id != decided_by and made.at - frozen.at < TIME_LIMIT:
             raise Violation("who lost the race leaves the work", f"{made.by} made {model} all the same")
+
+
+def _members_were_in_the_bucket(world: World, round_: int, cohort: Cohort) -> None:
+    """The call that wrote the model saw each member unchanged in the bucket, whatever its instance had cached."""
+    writer = _made(world, keys.Model(world.settings.name, round_ + 1)).by
+    for member in cohort.members:
+        if (writer, member.key, world.parent.known[member.sha256]) not in world.parent.seen:
+            raise Violation("a cache hides no changed update", f"{writer} averaged {member.key} without seeing it")
 
 
 def _nobody_was_left_out(world: World, round_: int, cohort: Cohort) -> None:

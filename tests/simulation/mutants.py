@@ -192,8 +192,12 @@ _STALE = (
         (f"{_VIEW}.stat", "return info", f"return {_KEPT}.setdefault(self.url + key + info.version, info)"),
     ),
     _mutant(
-        "a listing cached within a step",
-        (f"{_VIEW}.list", "self.inner.list(prefix)", "vars(self).setdefault(prefix, [*self.inner.list(prefix)])"),
+        "the listing of the models cached within a step",
+        (
+            f"{_VIEW}.list",
+            "self.inner.list(prefix)",
+            "(vars(self) if '/models/' in prefix else {}).setdefault(prefix, [*self.inner.list(prefix)])",
+        ),
     ),
     _mutant(
         "content cached without its version",

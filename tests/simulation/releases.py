@@ -27,6 +27,18 @@ def check(world: World, client: str) -> None:
     _training_was_due(world, client)
     if world.scenario.private:
         _account_is_true(world, client)
+        _ledger_was_listed_afresh(world, client)
+
+
+def _ledger_was_listed_afresh(world: World, client: str) -> None:
+    """A call appends to the ledger only after it has listed it, and after its training if it trains."""
+    state = world.states[client]
+    trained_until = {learning.task.name: learning.ended for learning in world.learned}
+    for made in state.attempts:
+        if made.event_id and made.key.startswith(keys.LEDGERS):
+            steps = state.listed.get((made.by, keys.LEDGERS), [])
+            if not any(trained_until.get(made.by, 0) <= step <= made.step for step in steps):
+                raise Violation("a ledger is listed afresh", f"{made.by} wrote {made.key} without a listing")
 
 
 def _one_release_a_round(world: World, client: str, round_: int) -> None:
