@@ -24,6 +24,7 @@ from fedbucket.exchange.errors import (
     TaskError,
 )
 from fedbucket.exchange.settings import ClientSettings
+from fedbucket.exchange.stores.cached import ContentCache
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.extras import OUT_OF_MEMORY
 from fedbucket.local.executor import Outcome, die_with_parent
@@ -45,6 +46,7 @@ class Worker:
         self._federation = federation
         self._run = run
         self._created: list[str] = []
+        self._contents = ContentCache()  # one for all clients, so that its memory does not grow with their number
         self._clients = {name: self._client(client) for name, client in federation.clients.items()}
 
     def attempt(self, method: str, *arguments: Any) -> Outcome:
@@ -86,6 +88,7 @@ class Worker:
             time_limit=0,  # in a local run, a timer fires only while no job is running
             pace=Pace(time.monotonic, _SAVE_EVERY),
             open_key=partial(open_key, self._federation.client_folder, os.environ),
+            contents=self._contents,
         )
 
 
