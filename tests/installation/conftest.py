@@ -1,10 +1,12 @@
 """A wheel, and clean environments in which it is installed for one role each."""
 
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -28,6 +30,20 @@ class Installed:
     def python(self, *arguments: object, fails: bool = False, **variables: str) -> str:
         """Run the environment's Python."""
         return self._run([self.environment / "bin/python", *arguments], fails, variables)
+
+    def share_libraries(self, environment: Path) -> None:
+        """Create an environment with hard links to this one's libraries and their bytecode, but without fedbucket."""
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", environment], check=True)
+        shutil.copytree(
+            self.environment / "lib",
+            environment / "lib",
+            ignore=shutil.ignore_patterns("fedbucket*"),
+            copy_function=os.link,
+            dirs_exist_ok=True,
+        )
+        pip = environment / "bin/pip"
+        pip.write_text('#!/bin/sh\nexec "$(dirname "$0")/python" -m pip "$@"\n')
+        pip.chmod(0o755)
 
     def _run(self, command: list[object], fails: bool, variables: dict[str, str]) -> str:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
@@ -59,24 +75,29 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def install(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Installed]:
-    """Return what makes an environment for a role: the wheel with an extra, and the pins of constraints.txt."""
-    made: dict[str, Installed] = {}
+    """Return a function that creates a role's environment: the wheel with these comma-separated extras.
 
-    def make(extra: str) -> Installed:
-        if extra not in made:
-            what = f"fedbucket[{extra}] @ {wheel.as_uri()}" if extra else str(wheel)
-            made[extra] = install_into(tmp_path_factory.mktemp(extra or "base"), what)
-        return made[extra]
+    An environment starts with the libraries of the one without its last extra, which it would need anyway.
+    """
+
+    @cache
+    def make(extras: str) -> Installed:
+        folder = tmp_path_factory.mktemp(extras or "base")
+        if not extras:
+            return install_into(folder, str(wheel))
+        smaller = make(extras.rpartition(",")[0])
+        return install_into(folder, f"fedbucket[{extras}] @ {wheel.as_uri()}", libraries_of=smaller)
 
     return make
 
 
-def install_into(folder: Path, requirement: str) -> Installed:
+def install_into(folder: Path, requirement: str, libraries_of: Installed | None = None) -> Installed:
     """Make an environment below `folder`, and install a requirement at the pins of constraints.txt."""
-    environment = folder / "venv"
-    subprocess.run([sys.executable, "-m", "venv", environment], check=True)
-    subprocess.run(
-        [environment / "bin/python", *_PIP, "--constraint", ROOT / "constraints.txt", requirement], check=True
-    )
-    (folder / "work").mkdir()
-    return Installed(environment, folder / "work")
+    installed = Installed(folder / "venv", folder / "work")
+    installed.folder.mkdir()
+    if libraries_of is None:
+        subprocess.run([sys.executable, "-m", "venv", installed.environment], check=True)
+    else:
+        libraries_of.share_libraries(installed.environment)
+    installed.python(*_PIP, "--constraint", ROOT / "constraints.txt", requirement)
+    return installed

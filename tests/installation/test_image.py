@@ -15,6 +15,7 @@ import pytest
 from fedbucket.exchange import keys
 from fedbucket.exchange.stores import exists
 from tests.commands.test_client_run import PLAIN, Own
+from tests.installation.conftest import Installed
 from tests.support.checkout import ROOT, copy_checkout
 
 pytestmark = pytest.mark.slow
@@ -41,9 +42,9 @@ class Image:
     folder: Path
     entry_point: tuple[str, ...] = ()
 
-    def build(self) -> None:
-        """Take each step of the Dockerfile."""
-        subprocess.run([sys.executable, "-m", "venv", self.root / "python"], check=True)
+    def build(self, base: Installed) -> None:
+        """Take each step of the Dockerfile, starting with the libraries that every installation needs."""
+        base.share_libraries(self.root / "python")
         (self.root / "python/bin/useradd").write_text(USERADD.format(root=self.root))
         (self.root / "python/bin/useradd").chmod(0o755)
         for kind, rest in re.findall(r"^([A-Z]+) (.*)$", re.sub(r"\\\n\s*", "", DOCKERFILE), re.MULTILINE):
@@ -103,7 +104,7 @@ class Image:
         return re.sub(r"(?<![\w./:])/(?=\w)", f"{self.root}/", text)
 
 
-def test_the_image_says_what_it_does_and_answers_a_round(tmp_path: Path) -> None:
+def test_the_image_says_what_it_does_and_answers_a_round(install, tmp_path: Path) -> None:
     own = Own(tmp_path, PLAIN)
     own.start()
     context = copy_checkout(tmp_path / "context")
@@ -113,7 +114,7 @@ def test_the_image_says_what_it_does_and_answers_a_round(tmp_path: Path) -> None
         (context / folder / "task.py").write_text(f"import {library}\n")
         (context / folder / "requirements.txt").write_text(library)
     image = Image(tmp_path / "image", context, (tmp_path / "no-index").as_uri(), folder=tmp_path)
-    image.build()
+    image.build(install(""))
     image.run("python", "tasks/second/task.py")
     assert "Usage: fedbucket client job" in image.run(*image.entry_point, "--help")
     settings = own.toml.read_text().replace('"own.npz"', f'"{tmp_path}/own.npz"')
@@ -122,9 +123,9 @@ def test_the_image_says_what_it_does_and_answers_a_round(tmp_path: Path) -> None
     assert exists(own.parent, str(keys.Answer("orchard", "alder", 0)))
 
 
-def test_the_image_of_a_table_member_needs_no_task_and_has_no_torch(tmp_path: Path) -> None:
+def test_the_image_of_a_table_member_needs_no_task_and_has_no_torch(install, tmp_path: Path) -> None:
     image = Image(tmp_path / "image", copy_checkout(tmp_path / "context"), (tmp_path / "no-index").as_uri(), tmp_path)
-    image.build()
+    image.build(install(""))
     assert "Usage: fedbucket client job" in image.run(*image.entry_point, "--help")
     assert "None" in image.run("python", "-c", "from importlib.util import find_spec; print(find_spec('torch'))")
 

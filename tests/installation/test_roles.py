@@ -143,7 +143,7 @@ def test_the_tables_extra_serves_a_whole_table_study_without_torch(install: Inst
 
 @pytest.fixture(scope="module")
 def local(install: Install) -> Installed:
-    """The one environment with torch: a run on one machine needs all that a client needs."""
+    """The environment with torch: a run on one machine needs all that a client needs."""
     return install("local")
 
 
@@ -183,12 +183,10 @@ def test_a_federation_runs_beside_modules_of_the_users_that_bear_our_names(local
 
 
 @pytest.mark.parametrize("template", ["image", "text", "lora-text"])
-def test_a_template_runs_as_it_is(template: str, local: Installed) -> None:
+def test_a_template_runs_as_it_is(template: str, install: Install) -> None:
     """The last one fetches its encoder from Hugging Face."""
+    local = install("local,lora" if template == "lora-text" else "local")
     local.fedbucket("new", template, "--template", template)
-    if template == "lora-text":
-        pins = ("--constraint", ROOT / "constraints.txt")
-        local.python("-m", "pip", "install", "--quiet", "--disable-pip-version-check", *pins, "transformers", "peft")
     said = local.fedbucket("run", f"{template}/federation.toml", "--rounds", 1, "--no-baselines")
     assert "three sites, one round" in " ".join(said.split())
 

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from functools import cache
 from zipfile import ZipFile
 
 import pytest
@@ -49,6 +50,12 @@ def package_of(installed):
     return files_below(folder)
 
 
+def read_metadata(installed):
+    (file,) = installed.environment.glob("lib/python*/site-packages/fedbucket-*.dist-info/METADATA")
+    return file.read_text(encoding="utf-8")
+
+
+@cache
 def function_zips(installed):
     (installed.folder / "task.py").write_bytes((ROOT / "examples/digits/task.py").read_bytes())
     for cloud in ("gcp", "azure"):
@@ -64,7 +71,9 @@ def test_the_wheel_holds_every_file_of_the_packages(install):
 
 @pytest.mark.parametrize("source", SOURCES)
 def test_another_source_gives_the_wheels_files_and_function_zips(source, install, tmp_path):
-    installed, from_wheel = install_into(tmp_path, SOURCES[source](tmp_path)), install("")
+    from_wheel = install("")
+    installed = install_into(tmp_path, SOURCES[source](tmp_path), libraries_of=from_wheel)
+    assert read_metadata(installed) == read_metadata(from_wheel)
     assert package_of(installed) == package_of(from_wheel)
     assert function_zips(installed) == function_zips(from_wheel)
 

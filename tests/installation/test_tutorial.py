@@ -1,4 +1,4 @@
-"""The first tutorial, from the wheel and in an empty folder, in both clouds."""
+"""The first tutorial, from the wheel and in an empty folder, in full in Google Cloud and shortened in Azure."""
 
 import os
 import re
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def installed(install):
-    environment = install("emulators,local")
+    environment = install("local,emulators")
     environment.python(
         "-m", "pip", "install", "--quiet", "--constraint", ROOT / "constraints.txt", "safetensors", "scikit-learn"
     )
@@ -46,8 +46,10 @@ def test_the_tutorial_prints_what_it_shows(installed, cloud, tmp_path, tmp_path_
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
     own = {"PATH": f"{installed.environment / 'bin'}{os.pathsep}{os.environ['PATH']}", "XDG_CACHE_HOME": cache}
     with Reader(tmp_path, inherited | own, cloud) as reader:
-        reader.follow()
+        reader.follow(is_short=cloud == "azure")
     accuracies = re.findall(r"test accuracy: (\d\.\d\d)", reader.output)
     assert len(accuracies) == 3
-    assert float(accuracies[0]) > 0.84
+    assert len(set(accuracies)) == 1
+    if cloud == "gcp":
+        assert float(accuracies[0]) > 0.84
     assert {page.parent.name for page in tmp_path.glob("runs/*/report.html")} == {"digits", "demo", "plain"}

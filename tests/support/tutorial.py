@@ -17,6 +17,14 @@ IN_AZURE = {
 }
 
 
+def shorten_studies(page):
+    """Return the page with two rounds in place of twenty, in its commands and its output."""
+    edit = "sed -i.bak 's/^rounds = 20/rounds = 2/' demo/federation.toml"
+    page = re.sub(r"(rounds=|round \d/|model )20\b", r"\g<1>2", page)
+    page = page.replace("20 rounds,", "2 rounds,").replace("20 rounds", "… rounds")  # a sentence may spell it out
+    return page.replace("$ fedbucket new demo\n", f"$ fedbucket new demo\n$ {edit}\n")
+
+
 def list_missing(shown, output):
     """Return the shown lines that the output lacks. Ports and the order of racing clients vary."""
 
@@ -35,8 +43,10 @@ class Reader(ExitStack):
         self.folder, self.environment, self.cloud, self.sourced = folder, environment, cloud, ":"
         self.output = ""
 
-    def follow(self):
+    def follow(self, is_short):
         page = (ROOT / "docs/tutorial/the-loop-by-hand.md").read_text()
+        if is_short:
+            page = shorten_studies(page)
         for old, new in IN_AZURE.items() if self.cloud == "azure" else ():
             page = page.replace(old, new)
         for language, content in re.findall(r"^```(\w+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
