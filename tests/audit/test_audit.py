@@ -34,6 +34,7 @@ def few_probes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.lengthy
 def test_with_slots_off_the_audit_refutes_the_claim(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(played, "_GENERAL_ROWS", 2)  # the other game must refute it
     monkeypatch.setattr(secret_slots, "random_slots", lambda rows, total, uniforms: in_order(rows, total))
     found = audited(one_round())
     assert found.found is not None
@@ -80,6 +81,7 @@ def test_dp_sgd_is_tried_by_training_and_refuted_with_slots_off(monkeypatch: pyt
     assert found.found is None, "there is no single release for canaries"
     assert found.trained is not None
     assert found.kept
+    monkeypatch.setattr(played, "_GENERAL_ROWS", 2)  # the other game must refute it
     monkeypatch.setattr(private_steps, "random_slots", lambda rows, total, uniforms: in_order(rows, total))
     assert not audited(settings).kept
 

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-_LEFT = shutil.ignore_patterns("__pycache__")
+_LEFT = shutil.ignore_patterns("*.pyc.*")  # bytecode is copied, except what another test is just writing
 
 
 class Copy:
