@@ -19,6 +19,8 @@ _RARE_EVENT = 1 / 3
 _SKEWNESS = 1.0  # an exponential distribution has 2
 _VARIATION = 0.6  # standard deviation over mean. With less, factors and summands are much the same
 _REFUND_SHARE = 0.05  # of the rows, and of the total of the positive amounts
+_OUTLIER_FACTOR = 50  # times the mean positive amount: far above any cap that a private sum can afford
+_OUTLIER_SHARE = 0.1  # of the total, which is the error that a predicted total may have without a warning
 _SITE_FACTOR = 1.7
 _FEWEST_SITE_ROWS = 30
 
@@ -90,3 +92,15 @@ def is_amount_with_refunds(by_site: Sequence[Counter[float]]) -> bool:
     if refunded > _REFUND_SHARE * paid:
         return False
     return explain_log_link([site - negative for site in by_site]) is not None
+
+
+def has_dominant_outliers(by_site: Sequence[Counter[float]]) -> bool:
+    """Return whether a few huge amounts hold much of the total."""
+    pooled = sum(by_site, Counter[float]())
+    positive = Counter({value: rows for value, rows in pooled.items() if value > 0})
+    if not positive:
+        return False
+    total = sum(value * rows for value, rows in positive.items())
+    threshold = _OUTLIER_FACTOR * total / positive.total()
+    outlying = sum(value * rows for value, rows in positive.items() if value > threshold)
+    return outlying > _OUTLIER_SHARE * total

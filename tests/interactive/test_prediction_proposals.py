@@ -192,3 +192,13 @@ def test_an_amount_with_a_few_refunds_names_the_log_link(y, options, is_warned):
 def test_an_unsuitable_exposure_is_refused_by_its_own_name(y, options):
     with pytest.raises(RequestError, match=r"^exposure"):
         propose(y, exposure="age", **options)
+
+
+@pytest.mark.parametrize(
+    ("factor", "options", "is_warned"), [(300, {}, True), (300, {"privacy": False}, False), (5, {}, False)]
+)
+def test_a_dominant_outlier_is_warned_of_under_privacy(factor, options, is_warned):
+    costs = COSTS.copy()
+    costs[0] = factor * costs[costs > 0].mean()
+    _, notices = propose(costs, **options)
+    assert ("A few huge values" in notices) == is_warned

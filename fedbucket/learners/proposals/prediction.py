@@ -14,7 +14,12 @@ from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD, NEWEST_SOL
 from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.proposals.defaults import ADDITIONS
 from fedbucket.learners.proposals.options import FindModel, Option
-from fedbucket.learners.proposals.prediction_notices import explain_target, warn_of_inputs, warn_of_refunds
+from fedbucket.learners.proposals.prediction_notices import (
+    explain_target,
+    warn_of_inputs,
+    warn_of_outliers,
+    warn_of_refunds,
+)
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, find_column, retarget
 from fedbucket.tables.normalising import match_name
@@ -110,6 +115,7 @@ class PredictionRequest(ModelRequest):
             )
         link_notes = [] if proposal.table.classes else self._propose_link(content, sites)
         proposal = replace(proposal, table=self._complete(content, proposal.table, scope))
+        link_notes += warn_of_outliers(proposal.table, sites, scope)
         notices = (*explain_target(proposal, scope), *link_notes, *warn_of_inputs(proposal, sites, requested))
         return replace(proposal, notices=notices)
 

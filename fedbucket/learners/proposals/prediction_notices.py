@@ -11,6 +11,7 @@ from fedbucket.tables.codes import find_numeric_codes
 from fedbucket.tables.column_kinds import MANY_CODES
 from fedbucket.tables.proposal import FEWEST_PERSONS, Proposal
 from fedbucket.tables.sites import Sites
+from fedbucket.tables.target_shapes import has_dominant_outliers
 from fedbucket.tables.value_counts import count_numbers
 from fedbucket.wording import series
 
@@ -38,6 +39,17 @@ def warn_of_refunds(target: str) -> Notice:
         "Predictions can then be negative, and a private total far too low.",
         "To count negative values as 0, pass --link log.",
     )
+
+
+def warn_of_outliers(table: Table, sites: Sites, scope: Scope) -> Iterator[Notice]:
+    """Yield a warning of amounts that only the files can show, because privacy hides so few rows from any result."""
+    if scope.is_private and table.has_log_link and has_dominant_outliers(count_numbers(sites, table.target)):
+        yield Notice(
+            "clipped-values",
+            f"A few huge values hold much of the total of {table.target!r}.",
+            "A private model will predict too low a total, and its evaluation may not show that.",
+            "Check those values, or account for them separately.",
+        )
 
 
 def warn_of_inputs(proposal: Proposal, sites: Sites, requested: Collection[str]) -> Iterator[Notice]:
