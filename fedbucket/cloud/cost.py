@@ -40,7 +40,7 @@ REQUESTS: Mapping[tuple[bool, bool], Requests] = {
     (True, False): Requests(
         round={"create": 3, "list": 2, "read": 7},
         answer={"create": 2, "list": 5, "read": 13},
-        own={"create": 5, "list": 4, "read": 4},
+        own={"create": 5, "list": 4, "read": 5},
     ),
     (False, True): Requests(
         round={"create": 4, "list": 2, "read": 9},
@@ -50,7 +50,7 @@ REQUESTS: Mapping[tuple[bool, bool], Requests] = {
     (True, True): Requests(
         round={"create": 4, "list": 2, "read": 9},
         answer={"create": 4, "list": 7, "read": 24},
-        own={"create": 8, "list": 7, "read": 5},
+        own={"create": 8, "list": 7, "read": 6},
     ),
 }
 """By whether a round has differential privacy, and whether it has secure aggregation.

@@ -6,6 +6,7 @@ from threading import Lock
 from fedbucket.client.ledger.chain import Chain
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.errors import NotFound
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.stores.versions import Listing, list_versions
 
@@ -57,6 +58,14 @@ class Entries:
         """Keep an entry that was read or created."""
         self._by_digest.setdefault(sha256(content), set()).add((key, content))
         self._known[key, version] = content
+
+    def is_unchanged(self, key: str, content: bytes) -> bool:
+        """Return whether the store still has a version of an entry that is known to hold `content`."""
+        try:
+            version = self._state.stat(key).version
+        except NotFound:
+            return False
+        return self._known.get((key, version)) == content
 
     def find_by_digest(self, digest: str) -> list[tuple[str, bytes]]:
         """Return the key and content of each object that ever had this SHA-256. It may be gone by now."""
@@ -122,6 +131,13 @@ class Snapshot:
         folders = self.entries.read_all()
         self._replace(folders)
         return folders
+
+    def refresh_if_rolled_back(self, prefix: str) -> None:
+        """List again if a ledger's last entry is gone or changed, because an append would then break its chain."""
+        folder = self.folders[prefix]
+        last_key = next(reversed(folder))
+        if not self.entries.is_unchanged(last_key, folder[last_key]):
+            self.refresh()
 
     def append(self, key: str, content: bytes) -> None:
         """Include an entry that this step has created."""

@@ -102,7 +102,10 @@ class Ledger:
         try:
             chain = self._extend(chain, folder)
         except InvalidDocument as error:
-            raise LedgerError(f"the privacy ledger under {prefix} in {self.state.url} was changed: {error}") from error
+            raise LedgerError(
+                f"the privacy ledger under {prefix} in {self.state.url} was changed: {error}; "
+                "nothing is released until the ledger is restored from object versions or a backup"
+            ) from error
         self.entries.chains[prefix] = folder, chain
         return chain
 

@@ -79,6 +79,8 @@ class RoundAccount:
 
     def record_release(self, release: keys.Release, data: bytes) -> None:
         """Record `data` as the charge's release, before its upload; raises LedgerError if the charge is for another."""
+        # A backup may have been restored since the charge: noising, masking and storing a large model take time.
+        self._snapshot.refresh_if_rolled_back(keys.ledger(self.client.dataset))
         record_release(self._ledger, release, data)
 
     def spent(self) -> dict[str, float]:

@@ -135,3 +135,16 @@ def test_only_new_entries_are_verified(federation, monkeypatch):
     monkeypatch.setattr(Chain, "add", add_and_note)
     rounds.train(federation.client("alder"), "orchard", ROUND)
     assert verified == [7, 8]
+
+
+def test_a_backup_that_is_restored_after_the_charge_gets_no_gap(federation):
+    client = federation.client("alder")
+
+    def restore_and_draw(*arguments):
+        restore_a_backup(federation)
+        return client.normals(*arguments)
+
+    with pytest.raises(LedgerError):
+        rounds.train(replace(client, normals=restore_and_draw, known_entries=client.entries), "orchard", ROUND)
+    assert not exists(federation.parent_bucket, str(keys.Answer("orchard", "alder", ROUND)))
+    assert Ledger(federation.states["alder"], "data").chain().length == 1 + ENTRIES_PER_ROUND
