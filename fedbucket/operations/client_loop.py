@@ -32,7 +32,7 @@ from fedbucket.exchange.errors import (
     TrainingPaused,
 )
 from fedbucket.exchange.guarantee import if_masks_fail
-from fedbucket.exchange.public import is_stopped, newest_model, read_rejections, read_settings
+from fedbucket.exchange.public import is_stopped, read_rejections, read_settings
 from fedbucket.exchange.records import Finished, Ticket
 from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
 from fedbucket.exchange.settings.external import EXTERNAL
@@ -226,7 +226,7 @@ class Participation:
         name, parent = agreement.federation, self._client.open_parent(agreement)
         self._require_ledger(agreement)
         finished = find(parent, str(keys.Finished(name)), Finished)
-        newest = newest_model(parent, name)
+        newest = self._client.models.find_newest(parent, name)
         is_new_round = self._newest.get(name, -1) != newest
         if is_new_round or finished is not None:  # rejections are published before the next model
             self._report_rejections(parent, name)

@@ -181,7 +181,7 @@ def _poll(parent: Parent, cache: _PollCache) -> dict[str, list[Failure]]:
         parent.heartbeats.send(store, consortium, None, time.time())
     for name in names:
         failures = _sweep_federation(parent, name)
-        newest = newest_model(store, name)
+        newest = parent.models.find_newest(store, name)
         if cache.newest.get(name, -1) != newest:
             waiting = "waiting for approvals" if keys.consortium_of(name) else "not started yet"
             log.info("%s: %s", name, waiting if newest is None else f"model {newest} is published")

@@ -3,6 +3,7 @@
 import pytest
 
 from fedbucket.exchange import keys
+from fedbucket.operations.client_loop import Participation
 from tests.support.warm import start_private_federation
 
 
@@ -33,3 +34,12 @@ def test_the_parent_downloads_an_update_once(requests):
 @pytest.mark.parametrize("prefix", [keys.models("orchard"), keys.updates("orchard", "alder")])
 def test_nobody_lists_all_rounds_in_the_parent_bucket(requests, prefix):
     assert f"list {prefix}" not in [call for _, call in requests[23]]
+
+
+def test_a_polling_client_lists_all_models_only_once():
+    federation = start_private_federation(rounds=4)
+    participation = Participation(federation.client("alder"), alone=True)
+    participation.poll()
+    federation.requests.clear()
+    assert participation.poll()
+    assert f"list {keys.models('orchard')}" not in [call for _, call in federation.requests]
