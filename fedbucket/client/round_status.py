@@ -47,10 +47,18 @@ def is_asked_to_unmask(client: Client, parent: Store, federation: str, round_: i
     return exists(parent, str(keys.UnmaskRequest(federation, client.settings.id, round_)))
 
 
-def has_answered(client: Client, parent: Store, federation: str, round_: int) -> bool:
-    """Return whether the parent bucket has this client's answer to the round, whichever tool uploaded it."""
-    answers = (keys.Answer(federation, client.settings.id, round_, withdrawn) for withdrawn in (False, True))
-    return any(exists(parent, str(answer)) for answer in answers)
+def has_answered(client: Client, parent: Store, federation: str, round_: int, *, is_likely: bool = True) -> bool:
+    """Return whether the parent bucket has this client's answer to the round, whichever tool uploaded it.
+
+    Args:
+        is_likely: whether an update is expected, which one cheap request finds. Otherwise, one listing rules out both
+            an update and a withdrawal.
+    """
+    answers = [str(keys.Answer(federation, client.settings.id, round_, withdrawn)) for withdrawn in (False, True)]
+    if is_likely:
+        return any(exists(parent, answer) for answer in answers)
+    prefix = keys.Answer.prefix(federation=federation, client=client.settings.id, round=round_)
+    return any(info.key in answers for info in parent.list(prefix))
 
 
 def is_excluded(client: Client, parent: Store, federation: str, round_: int) -> bool:

@@ -92,7 +92,7 @@ def train(
         for warning in consent.list_warnings(client.settings, settings):
             log.warning("%s: %s", client.settings.id, warning)
     kept = find_release(client, settings, round_)
-    if kept is None and not has_answered(client, parent, federation, round_):
+    if kept is None and not has_answered(client, parent, federation, round_, is_likely=False):
         is_masked = settings.secure_aggregation is not None
         if is_beyond_approval(client, round_) or (is_masked and is_excluded(client, parent, federation, round_)):
             kept = store_withdrawal(client, federation, round_)

@@ -18,7 +18,7 @@ Counts = Mapping[str, float]
 
 ROUND: Counts = {"create": 3, "list": 2, "read": 8}
 """Requests of a round to the parent bucket, whoever answers; tests/cloud/test_cost.py counts them."""
-ANSWER: Counts = {"create": 2, "list": 4, "read": 16}
+ANSWER: Counts = {"create": 2, "list": 5, "read": 14}
 """The same for each client that answers."""
 OWN: Counts = {"create": 3, "list": 1, "read": 5}
 """Requests of a round to the buckets of a client that answers."""
@@ -39,17 +39,17 @@ REQUESTS: Mapping[tuple[bool, bool], Requests] = {
     (False, False): Requests(ROUND, ANSWER, OWN),
     (True, False): Requests(
         round={"create": 3, "list": 2, "read": 7},
-        answer={"create": 2, "list": 5, "read": 13},
+        answer={"create": 2, "list": 6, "read": 11},
         own={"create": 5, "list": 4, "read": 5},
     ),
     (False, True): Requests(
         round={"create": 4, "list": 2, "read": 9},
-        answer={"create": 4, "list": 6, "read": 24},
+        answer={"create": 4, "list": 7, "read": 22},
         own={"create": 6, "list": 2, "read": 8},
     ),
     (True, True): Requests(
         round={"create": 4, "list": 2, "read": 9},
-        answer={"create": 4, "list": 7, "read": 24},
+        answer={"create": 4, "list": 8, "read": 22},
         own={"create": 8, "list": 7, "read": 6},
     ),
 }

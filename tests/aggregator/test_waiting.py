@@ -103,7 +103,7 @@ def test_a_round_takes_requests_in_proportion_to_its_clients():
     each = {kind: (more[kind] - few[kind]) // 10 for kind in few}
     assert many == {kind: more[kind] + 20 * each[kind] for kind in each}
     thousand = {kind: few[kind] + 990 * each[kind] for kind in each}
-    assert list(thousand.values()) == [5002, 18007, 5003]  # lists, reads, writes
+    assert list(thousand.values()) == [6002, 16007, 5003]  # lists, reads, writes
 
 
 def test_tickets_are_written_side_by_side_and_one_failure_holds_up_no_other():

@@ -56,8 +56,8 @@ def test_a_bill_is_to_the_cent_what_a_person_adds_up(run: Path, prices: Path) ->
     bill: Counter[tuple[str, str]] = Counter()
     for item in json.loads(said("cost", run, "--prices", prices, "--json"))["items"]:
         bill[item["of"], item["payer"]] += item["dollars"]
-    # 17 writes and 40 reads; a gigabyte to Azure; 100 s of a vCPU and a GiB.
-    parent = 17 * 0.000005 + 40 * 0.0000004 + 0.12 + 100 * (0.000024 + 0.0000025)
+    # 19 writes and 36 reads; a gigabyte to Azure; 100 s of a vCPU and a GiB.
+    parent = 19 * 0.000005 + 36 * 0.0000004 + 0.12 + 100 * (0.000024 + 0.0000025)
     # Each 4 writes and 5 reads, and 1,000 s with 4 GiB; from Azure a gigabyte.
     alder = 4 * 0.000005 + 5 * 0.0000004 + 1000 * (0.000024 + 4 * 0.0000025)
     birch = 4 * 0.0000065 + 5 * 0.0000005 + 1000 * 4 * 0.000026 + 0.087

@@ -376,7 +376,7 @@ MUTANTS = (
         "train in spite of an answer by another tool",
         (
             f"{_CLIENT}:train",
-            "if kept is None and not has_answered(client, parent, federation, round_):",
+            "if kept is None and not has_answered(client, parent, federation, round_, is_likely=False):",
             "if kept is None:",
         ),
     ),
