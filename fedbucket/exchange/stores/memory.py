@@ -1,7 +1,7 @@
 """`memory://`: an in-process bucket for tests and simulations, and the simplest implementation of the protocol."""
 
 import time
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -42,7 +42,6 @@ class MemoryStore:
         self._clock = clock
         self._objects: dict[str, _Object] = {}
         self._keys: list[str] = []  # sorted, so that a listing visits only the keys that it returns
-        self._key_versions: list[str] = []  # in the order of the keys
         self._versions = 0
         self._lock = Lock()
 
@@ -88,7 +87,8 @@ class MemoryStore:
         with self._lock:
             start = bisect_left(self._keys, prefix)
             end = bisect_left(self._keys, prefix + _LAST)
-            return self._keys[start:end], self._key_versions[start:end]
+            keys = self._keys[start:end]
+            return keys, [self._objects[key].version for key in keys]
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         check_prefix(prefix)
@@ -116,20 +116,13 @@ class MemoryStore:
     def remove(self, key: str) -> None:
         with self._lock:
             if self._objects.pop(check_key(key), None) is not None:
-                index = bisect_left(self._keys, key)
-                del self._keys[index]
-                del self._key_versions[index]
+                del self._keys[bisect_left(self._keys, key)]
 
     def _put(self, key: str, data: bytes) -> str:
         self._versions += 1
         version = str(self._versions)
-        if is_key(key):  # other names are never listed
-            index = bisect_left(self._keys, key)
-            if key in self._objects:
-                self._key_versions[index] = version
-            else:
-                self._keys.insert(index, key)
-                self._key_versions.insert(index, version)
+        if key not in self._objects and is_key(key):  # other names are never listed
+            insort(self._keys, key)
         self._objects[key] = _Object(bytes(data), version, self._clock())
         return version
 
