@@ -245,6 +245,7 @@ def test_nothing_but_the_retention_command_removes_an_object() -> None:
     calls = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in sources()
+        if b"remove" in path.read_bytes()
         for node in ast.walk(ast.parse(path.read_bytes()))
         if isinstance(node, ast.Attribute) and node.attr in {"remove", "_remove"}
     ]

@@ -85,7 +85,7 @@ def test_any_settings_but_those_that_were_pinned_are_refused_and_nothing_is_kept
         assert federation.uploads() == {}
 
 
-def test_a_model_of_a_million_tensors_is_refused_after_eight_bytes():
+def test_a_model_of_a_million_tensors_is_refused_after_one_short_read():
     """That many take 95 MB of JSON, and took a client half a minute."""
     federation = ticketed()
     federation.parent_bucket.replace(MODEL, (95_000_000).to_bytes(8, "little") + bytes(99_000_000))
@@ -93,7 +93,7 @@ def test_a_model_of_a_million_tensors_is_refused_after_eight_bytes():
     federation.watch = lambda store: stores.append(Counting(store)) or stores[-1]
     with pytest.raises(InvalidTensorFile, match="header of 95000000 bytes"):
         client_rounds.handle(federation.client("alder"), ObjectCreated("alder", TICKET, "event"))
-    assert sum(store.asked for store in stores) == 8
+    assert sum(store.asked for store in stores) == 2**14
     assert federation.uploads() == {}
 
 

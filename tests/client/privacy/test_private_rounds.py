@@ -190,7 +190,7 @@ def test_it_looks_for_a_newer_model_then_pays_then_keeps_then_reads_back_then_no
     kept = calls.index(f"create {RELEASE}")
     order = [
         calls.index("learn"),
-        calls.index("list orchard/public/models/", calls.index("learn")),
+        calls.index("list orchard/public/models/00000", calls.index("learn")),
         calls.index("stat orchard/public/finished.json", calls.index("learn")),
         calls.index(f"create {LEDGER}000001.json"),
         kept,
@@ -215,7 +215,7 @@ def test_a_round_reads_each_entry_of_a_long_account_once():
     federation.train()
     assert federation.charges()[-1] == ("orchard", 0)
     read = [call for call in log.calls if call.startswith(f"read {LEDGER}")]
-    assert len(read) == len(set(read)) == 1 + 40 + 2  # with its charge and its release
+    assert len(read) == len(set(read)) == 1 + 40  # not the two that it writes
 
 
 @pytest.mark.parametrize("mechanism", ["client", "example"])
