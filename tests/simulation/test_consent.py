@@ -213,6 +213,7 @@ MUTANTS = {
         "beyond the budget",
         Edit("fedbucket.client.ledger.chain:Chain.reserved_charges", "self.reservations.items()", "()"),
         Edit("fedbucket.client.ledger.rules:check_budget", "> budget.epsilon:", "> 99:"),
+        Edit("fedbucket.client.ledger.rules:_can_pay", "<= budget.epsilon", "<= 99"),
     ),
     "a key stays after a withdrawal": (
         "outlives",
