@@ -139,6 +139,7 @@ def test_the_policy_cannot_stop_a_client_from_replacing_its_own_update_but_versi
     assert connect(minio.environment()).get_object(**own, VersionId=first)["Body"].read() == b"first"
 
 
+@pytest.mark.slow
 def test_a_masked_private_federation_finishes_with_one_key_per_party(minio, tmp_path):
     minio.mc("mb", "--with-versioning", "store/masked")
     variables = {name: minio.add_party("client", name, "masked", "study") for name in CLIENTS}

@@ -25,7 +25,7 @@ def program(notebook: Path) -> str:
     return "\n".join(called.pop(0) if line[:1] == "!" else line for line in lines)
 
 
-@pytest.mark.lengthy
+@pytest.mark.slow
 def test_the_notebook_runs_in_an_empty_folder(tmp_path: Path) -> None:
     source = program(NOTEBOOK)
     assert source.count('"rounds": 30') == 2
