@@ -206,7 +206,7 @@ class Connection:
                 raise BudgetExceeded(self._describe_withdrawal(number))
             if answer is not None and stored:
                 self._submitted = number
-                spending = describe_spending(client, self.settings)
+                spending = describe_spending(client, self.settings, after_update=True)
                 self._report(f"{name}: uploaded {self._parent.url}/{answer}{spending}")
                 return True
         if exists(self._parent, str(keys.Answer(self.study, self.id, number))):

@@ -11,11 +11,15 @@ from fedbucket.client.assignment import Assignment, Learn
 from fedbucket.client.attempts import has_failed, is_attempt_running
 from fedbucket.client.blocks import ClientBlocks
 from fedbucket.client.consent import agreed
-from fedbucket.client.ledger.holdout_rules import find_true_bound
-from fedbucket.client.ledger.ledger import Ledger, events_of
-from fedbucket.client.ledger.open_metrics import describe_open_metrics, list_open_metrics
-from fedbucket.client.ledger.without_dp import describe_without_dp, list_without_dp
-from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
+from fedbucket.client.ledger.caveats import describe_caveats
+from fedbucket.client.ledger.entries import Snapshot
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.ledger.releases import list_newest_headers
+from fedbucket.client.ledger.totals import count_events
+from fedbucket.client.privacy.accounting import (
+    epsilon_of_repeated,
+    epsilon_of_repeated_without_masks,
+)
 from fedbucket.client.round_status import is_beyond_approval
 from fedbucket.client.rounds import Client, sweep_federation
 from fedbucket.client.update import Learned
@@ -66,7 +70,7 @@ class Participation:
         save_model: Callable[[Store, Finished, str], None] | None = None,
         check_libraries: Callable[[FederationSettings], None] | None = None,
     ) -> None:
-        self._client = replace(client, learn=_with_logging(client.learn))
+        self._client = replace(client, learn=_with_logging(client.learn), known_entries=client.entries)
         self._is_sole_process = alone
         self._describe_evaluation = at_end
         self._save_model = save_model
@@ -263,7 +267,7 @@ class Participation:
                 name,
                 _format_round(parent, name, update.round),
                 answer,
-                describe_spending(self._client, read_settings(parent, name)),
+                describe_spending(self._client, read_settings(parent, name), after_update=not update.withdrawn),
             )
         elif name not in self._idle_reported:
             self._report_idle_once(parent, name, newest)
@@ -349,23 +353,27 @@ class Participation:
             self._has_ledger = True
 
 
-def describe_spending(client: Client, settings: FederationSettings) -> str:
-    """Return what the ledger has spent, as the end of a log line; empty without differential privacy."""
+def describe_spending(client: Client, settings: FederationSettings, *, after_update: bool = False) -> str:
+    """Return what the ledger has spent, as the end of a log line; empty without differential privacy.
+
+    Args:
+        after_update: whether `client` has just uploaded an update. The listings of that step are then reused.
+    """
     budget = client.settings.budget
     if budget is None or settings.guarantee is None:
         return ""
-    state, dataset = client.state, client.settings.dataset
-    chain = Ledger(state, dataset, client.entries).chain()
-    events = events_of(chain.charges.values())
-    spent, spent_if_unmasked = epsilon(events, budget.delta), epsilon_without_masks(events, budget.delta)
+    dataset = client.settings.dataset
+    snapshot = Snapshot(client.entries)
+    if not after_update:
+        snapshot.refresh()
+        list_newest_headers(client.state, client.entries)
+    chain = Ledger(client.state, dataset, client.entries, snapshot).chain()
+    events = count_events(chain.costs.values())
+    spent = epsilon_of_repeated(events, budget.delta)
+    spent_if_unmasked = epsilon_of_repeated_without_masks(events, budget.delta)
     terms = f"({budget.in_words}){if_masks_fail(spent_if_unmasked, budget.in_words)}"
-    caveats = [
-        find_true_bound(state, chain, budget.delta),
-        describe_without_dp(list_without_dp(state, dataset)),
-        describe_open_metrics(list_open_metrics(state, chain)),
-    ]
     total = f"; ε = {spent:.4g} of {budget.epsilon:g} is spent on {dataset!r} {terms}"
-    return "; ".join([total, *(str(caveat) for caveat in caveats if caveat)])
+    return "; ".join([total, *describe_caveats(client.state, snapshot, chain, budget.delta)])
 
 
 def _format_round(parent: Store, federation: str, round_: int) -> str:

@@ -198,6 +198,7 @@ class Chain:
         costs: the totals of the charges, by settings digest.
         charged_rounds: the SHA-256 of each charge, by settings digest and round.
         last_rounds: the round that was charged last, by settings digest.
+        federations: the name of each charged federation, by settings digest.
     """
 
     genesis: Genesis
@@ -213,6 +214,7 @@ class Chain:
     costs: dict[str, FederationCost] = field(default_factory=dict)
     charged_rounds: dict[tuple[str, int], str] = field(default_factory=dict)
     last_rounds: dict[str, int] = field(default_factory=dict)
+    federations: dict[str, str] = field(default_factory=dict)
 
     def copy(self) -> "Chain":
         """Return a chain to which entries can be added while others still read this one."""
@@ -265,6 +267,7 @@ class Chain:
                 self.charges[digest] = entry
                 self.charged_rounds.setdefault((entry.settings_sha256, entry.round), digest)
                 self.last_rounds[entry.settings_sha256] = entry.round
+                self.federations[entry.settings_sha256] = entry.federation
                 entry.add_to(self.costs)
             case Released() if entry.charge in self.charges and entry.charge not in self.released:
                 self.released[entry.charge] = entry.sha256

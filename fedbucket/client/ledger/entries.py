@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from threading import Lock
+from typing import NamedTuple
 
 from fedbucket.client.ledger.chain import Chain
 from fedbucket.exchange import keys
@@ -22,6 +23,26 @@ def is_extension(folder: Folder, earlier: Folder) -> bool:
     return folder is earlier or earlier.items() <= folder.items()
 
 
+class ReleaseHeader(NamedTuple):
+    """What a release's metadata shows about its privacy.
+
+    Attributes:
+        entry: the SHA-256 of its charge; None if it has none.
+    """
+
+    key: str
+    entry: str | None
+    has_noise: bool
+    has_metrics: bool
+
+
+class CopiedSettings(NamedTuple):
+    """What the copy of a study's settings shows about the limits of its charges."""
+
+    has_disjoint_sets: bool
+    shares_open_metrics: bool
+
+
 class Entries:
     """The entries of all ledgers in a private state.
 
@@ -29,7 +50,9 @@ class Entries:
         chains: by prefix, a ledger's entries when it was last read, and the chain parsed from them.
         last_seen: the folders of all ledgers, by prefix, as this process last saw them; None before the first listing.
         rewrites: how often an object of `last_seen` then turned out to be changed or gone.
-        named: the ledger entry that a release names, by the release's key and version.
+        headers: the header of each release that was read, by its key and version.
+        newest_releases: the newest release of each federation and study that this process has seen, by its folder.
+        copied_settings: by the settings digest of a charged federation; None for a stand-alone one.
         free_studies: the studies that cannot have cost any budget, with the rounds that were uploaded to them.
     """
 
@@ -42,7 +65,9 @@ class Entries:
         self.chains: dict[str, tuple[Folder, Chain]] = {}
         self.last_seen: dict[str, Folder] | None = None
         self.rewrites = 0
-        self.named: dict[tuple[str, str], str | None] = {}
+        self.headers: dict[tuple[str, str], ReleaseHeader] = {}
+        self.newest_releases: dict[str, ReleaseHeader] = {}
+        self.copied_settings: dict[str, CopiedSettings | None] = {}
         self.free_studies: dict[str, tuple[int, ...]] = {}
 
     def under(self, prefix: str) -> dict[str, bytes]:

@@ -4,13 +4,13 @@ The ledger counts only the larger of a study's training and evaluation totals. I
 study's rule justifies that, so a note beside the chain does, or else the copy of the study's settings.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
-from fedbucket.client.ledger.chain import Chain, Charge
-from fedbucket.client.ledger.ledger import events_of
-from fedbucket.client.privacy.accounting import epsilon
+from fedbucket.client.ledger.chain import Chain
+from fedbucket.client.ledger.totals import compose_costs
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import Document
 from fedbucket.exchange.errors import AlreadyExists
@@ -48,17 +48,23 @@ def note_disjoint_sets(state: Store, dataset: str, settings: FederationSettings)
 
 def find_true_bound(state: Store, chain: Chain, delta: float) -> TrueBound | None:
     """Return the bound of a ledger that has charged one total where a row can have cost both; None if it has not."""
-    charges = list(chain.charges.values())
-    evaluated = sorted({charge.federation for charge in charges if charge.held_out})
-    studies = tuple(name for name in evaluated if not _has_disjoint_sets(state, chain.genesis.dataset, name))
-    return TrueBound(studies, epsilon(events_of(_with_both_totals(charges, studies)), delta)) if studies else None
+    return compute_true_bound(chain, delta, partial(_has_disjoint_sets, state, chain.genesis.dataset))
+
+
+def compute_true_bound(chain: Chain, delta: float, has_disjoint_sets: Callable[[str], bool]) -> TrueBound | None:
+    """As `find_true_bound`, given whether the study with a name costs only one total."""
+    evaluated = {chain.federations[digest] for digest, cost in chain.costs.items() if cost.evaluation.events}
+    studies = {name for name in evaluated if not has_disjoint_sets(name)}
+    if not studies:
+        return None
+    costs = []
+    for digest, cost in chain.costs.items():
+        is_outdated = chain.federations[digest] in studies
+        costs.append(cost.with_both_totals() if is_outdated else cost)
+    return TrueBound(tuple(sorted(studies)), compose_costs(costs, delta))
 
 
 def _has_disjoint_sets(state: Store, dataset: str, name: str) -> bool:
     if exists(state, str(keys.DisjointSets(dataset, name))):
         return True
     return exists(state, str(keys.Settings(name))) and not can_cost_both_totals(read_settings(state, name))
-
-
-def _with_both_totals(charges: Sequence[Charge], studies: Sequence[str]) -> list[Charge]:
-    return [each.model_copy(update={"held_out": False}) if each.federation in studies else each for each in charges]

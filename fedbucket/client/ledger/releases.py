@@ -6,14 +6,14 @@ each charge paid for. If that release is lost or changed, no replacement is comp
 release.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import NamedTuple
 
 from fedbucket.client.ledger.chain import RESTORED
-from fedbucket.client.ledger.entries import Entries, Snapshot
+from fedbucket.client.ledger.entries import Entries, ReleaseHeader, Snapshot
 from fedbucket.client.ledger.ledger import ENTRY, Ledger, list_chains
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import sha256
@@ -55,20 +55,23 @@ def snapshot_checked_ledgers(state: Store, entries: Entries) -> Snapshot:
 
 
 def list_release_witnesses(state: Store, entries: Entries) -> list[Witness]:
-    """Return the newest release of each federation and study, if it names a charge. Each header is read once."""
-    witnesses = []
+    """Return the newest release of each federation and study, if it names a charge."""
+    headers = list_newest_headers(state, entries)
+    return [Witness(state.url, header.key, header.entry) for header in headers if header.entry is not None]
+
+
+def list_newest_headers(state: Store, entries: Entries) -> list[ReleaseHeader]:
+    """Return the header of the newest release of each federation and study. Each header is read once."""
+    headers = []
     for releases in _list_releases(state):
         for key, version in zip(reversed(releases.keys), reversed(releases.versions), strict=True):
             if not key.endswith(".safetensors"):
                 continue
-            try:
-                entry = _read_named_entry(state, entries, key, version)
-            except InvalidTensorFile:
-                continue
-            if entry is not None:
-                witnesses.append(Witness(state.url, key, entry))
-            break
-    return witnesses
+            with suppress(InvalidTensorFile):
+                headers.append(_read_header(state, entries, key, version))
+                break
+    entries.newest_releases = {_folder_of(header.key): header for header in headers}
+    return headers
 
 
 def require_charged_releases(state: Store, snapshot: Snapshot, witnesses: Sequence[Witness]) -> None:
@@ -135,15 +138,17 @@ def record_release(ledger: Ledger, release: keys.Release, data: bytes) -> None:
     """
     chain, where = ledger.chain(), f"{release} in {ledger.state.url}"
     try:
-        entry = layout.layout_of(data).metadata.get(ENTRY, "")
+        header = _parse_header(str(release), layout.layout_of(data).metadata)
     except InvalidTensorFile as error:
         raise LedgerError(
             f"{where} is damaged: {error}; restore it: the client will not make a second release"
         ) from error
+    entry = header.entry or ""
     charge = chain.charges.get(entry)
     if charge is None or (charge.federation, charge.round) != (release.federation, release.round):
         raise LedgerError(f"{where} names the ledger entry {entry!r}, which did not charge that round; restore it")
     ledger.note_released(entry, sha256(data))
+    ledger.entries.newest_releases[_folder_of(header.key)] = header
 
 
 def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256: str) -> None:
@@ -181,16 +186,24 @@ def _list_releases(state: Store) -> Iterator[Listing]:
     prefixes = [keys.releases(folder) for folder in state.folders() if f"{folder}/" != keys.LEDGERS]
     for listing in request_together(state, partial(list_versions, state), prefixes):
         start = 0
-        for _, in_folder in groupby(listing.keys, key=lambda key: key.rpartition("/")[0]):
+        for _, in_folder in groupby(listing.keys, key=_folder_of):
             end = start + len(list(in_folder))
             yield Listing(listing.keys[start:end], listing.versions[start:end])
             start = end
 
 
-def _read_named_entry(state: Store, entries: Entries, key: str, version: str) -> str | None:
-    if (key, version) not in entries.named:
-        entries.named[key, version] = open_weights(state, key).layout.metadata.get(ENTRY)
-    return entries.named[key, version]
+def _folder_of(key: str) -> str:
+    return key.rpartition("/")[0]
+
+
+def _read_header(state: Store, entries: Entries, key: str, version: str) -> ReleaseHeader:
+    if (key, version) not in entries.headers:
+        entries.headers[key, version] = _parse_header(key, open_weights(state, key).layout.metadata)
+    return entries.headers[key, version]
+
+
+def _parse_header(key: str, metadata: Mapping[str, str]) -> ReleaseHeader:
+    return ReleaseHeader(key, metadata.get(ENTRY), has_noise="privacy" in metadata, has_metrics="metrics" in metadata)
 
 
 def _open_in_reverse(store: Store, listed: Sequence[str]) -> Iterator[WeightFile]:

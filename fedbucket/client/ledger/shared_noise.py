@@ -62,6 +62,9 @@ def apply_shared_noise(chain: Chain, dataset: str, entries: Entries, earlier: Ch
             chain.charges[digest] = _with_sharing(charge, shared_by[charge.settings_sha256])
         elif charge.mechanism == _MECHANISM:
             raise InvalidDocument(f"{keys.SharedNoise(dataset, charge.settings_sha256)} is missing; restore it")
+    chain.costs = earlier.costs.copy()  # the new charges were added without their numbers
+    for charge in islice(chain.charges.values(), len(earlier.charges), None):
+        charge.add_to(chain.costs)
     for reservation in reservations:
         clients = shared_by.get(reservation.settings_sha256, 1)
         rounds = tuple(_with_sharing(reserved, clients) for reserved in reservation.rounds)

@@ -43,14 +43,25 @@ class FederationCost:
             return replace(self, evaluation=self.evaluation.plus(events))
         return replace(self, training=self.training.plus(events))
 
+    def with_both_totals(self) -> "FederationCost":
+        """Return the cost if a row can be read by both kinds of rounds."""
+        events = self.training.events + self.evaluation.events
+        mu_squared = self.training.mu_squared + self.evaluation.mu_squared
+        return FederationCost(training=_Total(events, mu_squared))
+
 
 NO_COST = FederationCost()
 
 
-def compose_costs(costs: Iterable[FederationCost], delta: float) -> float:
-    """Return the ε of these federations together at `delta`."""
+def count_events(costs: Iterable[FederationCost]) -> list[tuple[PrivacyEvent, int]]:
+    """Return the events that bound the cost of these federations, each with the number of times that it occurs."""
     repeated: list[tuple[PrivacyEvent, int]] = []
     for cost in costs:
         counted = cost.evaluation if cost.evaluation_costs_more else cost.training
         repeated.extend(counted.events.items())
-    return epsilon_of_repeated(repeated, delta)
+    return repeated
+
+
+def compose_costs(costs: Iterable[FederationCost], delta: float) -> float:
+    """Return the ε of these federations together at `delta`."""
+    return epsilon_of_repeated(count_events(costs), delta)

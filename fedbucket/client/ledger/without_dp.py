@@ -4,11 +4,11 @@ Their records lie beside the ledger's chain and not in it, because earlier versi
 because a client without a budget has no chain.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
-from fedbucket.client.ledger.ledger import ENTRY
-from fedbucket.client.ledger.releases import list_newest_releases
+from fedbucket.client.ledger.entries import Entries, ReleaseHeader
+from fedbucket.client.ledger.releases import list_newest_headers
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import Document, find
 from fedbucket.exchange.errors import AlreadyExists
@@ -47,9 +47,14 @@ def record_without_dp(state: Store, dataset: str, settings: FederationSettings) 
 
 def list_without_dp(state: Store, dataset: str) -> list[str]:
     """Return the names of the federations and studies that got updates without differential privacy, sorted."""
-    listed = (keys.parse(info.key) for info in state.list(keys.LEDGERS))
-    records = [key for key in listed if isinstance(key, keys.WithoutDp)]
-    unrecorded = set(_list_unnoised_releases(state)) - {key.name for key in records}
+    ledger_keys = [info.key for info in state.list(keys.LEDGERS)]
+    return select_without_dp(dataset, ledger_keys, list_newest_headers(state, Entries(state)))
+
+
+def select_without_dp(dataset: str, note_keys: Iterable[str], newest_releases: Iterable[ReleaseHeader]) -> list[str]:
+    """As `list_without_dp`, from the keys of all ledgers' notes and each federation's newest release."""
+    records = [key for key in map(keys.parse, note_keys) if isinstance(key, keys.WithoutDp)]
+    unrecorded = set(_list_unnoised(newest_releases)) - {key.name for key in records}
     return sorted(unrecorded | {key.name for key in records if key.dataset == dataset})
 
 
@@ -65,9 +70,11 @@ def _has_released(state: Store, federation: str) -> bool:
     return any(isinstance(key, keys.Release) and not key.withdrawn for key in listed)
 
 
-def _list_unnoised_releases(state: Store) -> Iterator[str]:
+def _list_unnoised(newest_releases: Iterable[ReleaseHeader]) -> Iterator[str]:
     """Yield the federations whose newest release, which is never pruned, has neither a charge nor noise."""
-    for file in list_newest_releases(state):
-        key = keys.parse(file.key)
-        if isinstance(key, keys.Release) and not {ENTRY, "privacy"} & file.layout.metadata.keys():
+    for header in newest_releases:
+        if header.entry is not None or header.has_noise:
+            continue
+        key = keys.parse(header.key)
+        if isinstance(key, keys.Release):
             yield key.federation

@@ -133,9 +133,17 @@ def epsilon_without_masks(events: Sequence[PrivacyEvent], delta: float) -> float
 
     The result is None if no event has shared noise.
     """
-    shared = [event for event in events if event.shared_by > 1]
+    return epsilon_of_repeated_without_masks([(event, 1) for event in events], delta)
+
+
+def epsilon_of_repeated_without_masks(repeated: Sequence[tuple[PrivacyEvent, int]], delta: float) -> float | None:
+    """As `epsilon_without_masks`, for pairs of an event and the number of times that it occurs."""
+    shared = [event for event, _ in repeated if event.shared_by > 1]
     if not shared:
         return None
-    unshared = [replace(event, noise_multiplier=event.own_multiplier, shared_by=1) for event in events]
+    unshared = []
+    for event, times in repeated:
+        own_event = replace(event, noise_multiplier=event.own_multiplier, shared_by=1)
+        unshared.append((own_event, times))
     has_sampled_rounds = any(isinstance(event, SampledSteps) for event in shared)
-    return epsilon_of_repeated([(event, 1) for event in unshared], delta, is_coarse=has_sampled_rounds)
+    return epsilon_of_repeated(unshared, delta, is_coarse=has_sampled_rounds)

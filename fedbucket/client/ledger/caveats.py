@@ -1,0 +1,63 @@
+"""What a ledger's ε leaves out, from the listings that a client's last step has already made."""
+
+from fedbucket.client.ledger.chain import Chain
+from fedbucket.client.ledger.entries import CopiedSettings, Entries, Snapshot
+from fedbucket.client.ledger.holdout_rules import compute_true_bound
+from fedbucket.client.ledger.open_metrics import describe_open_metrics, select_open_metrics, shares_open_metrics
+from fedbucket.client.ledger.releases import list_newest_headers
+from fedbucket.client.ledger.without_dp import describe_without_dp, select_without_dp
+from fedbucket.exchange import keys
+from fedbucket.exchange.promise import can_cost_both_totals
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.stores import Store, exists
+
+
+def describe_caveats(state: Store, snapshot: Snapshot, chain: Chain, delta: float) -> list[str]:
+    """Return the caveats of a ledger in `snapshot`. Only a newly charged federation causes requests."""
+    entries = snapshot.entries
+    dataset = chain.genesis.dataset
+    if chain.federations.keys() - entries.copied_settings.keys():
+        list_newest_headers(state, entries)  # another process may have made its first release during this step
+    releases = list(entries.newest_releases.values())
+    copies = _read_copied_settings(state, entries, chain)
+    note_keys = _list_note_keys(snapshot)
+
+    def has_disjoint_sets(name: str) -> bool:
+        if name in copies and copies[name].has_disjoint_sets:
+            return True
+        return str(keys.DisjointSets(dataset, name)) in note_keys
+
+    open_metrics = {name for name, copy in copies.items() if copy.shares_open_metrics}
+    if set(chain.federations.values()) - copies.keys():
+        open_metrics |= select_open_metrics(chain, releases)
+    caveats = [
+        compute_true_bound(chain, delta, has_disjoint_sets),
+        describe_without_dp(select_without_dp(dataset, note_keys, releases)),
+        describe_open_metrics(sorted(open_metrics)),
+    ]
+    return [str(caveat) for caveat in caveats if caveat]
+
+
+def _read_copied_settings(state: Store, entries: Entries, chain: Chain) -> dict[str, CopiedSettings]:
+    """Return what the copies of the charged studies' settings show, by name. Each copy is read once."""
+    copies = {}
+    for digest, name in chain.federations.items():
+        if keys.consortium_of(name) is None:
+            entries.copied_settings[digest] = None  # only a consortium's studies have copies
+        elif digest not in entries.copied_settings and exists(state, str(keys.Settings(name))):
+            settings = read_settings(state, name)
+            entries.copied_settings[digest] = CopiedSettings(
+                has_disjoint_sets=not can_cost_both_totals(settings), shares_open_metrics=shares_open_metrics(settings)
+            )
+        copy = entries.copied_settings.get(digest)
+        if copy is not None:
+            copies[name] = copy
+    return copies
+
+
+def _list_note_keys(snapshot: Snapshot) -> set[str]:
+    note_keys: set[str] = set()
+    for prefix, folder in snapshot.folders.items():
+        if prefix.endswith(".notes/"):
+            note_keys.update(folder)
+    return note_keys
