@@ -14,10 +14,10 @@ AZURITE_VERSION := 3.35.0
 AZURE_CLI := .cache/azure-cli
 LOWEST := .cache/lowest
 # The tests that use the libraries most directly.
-LOWEST_TESTS := tests/extraction/test_command.py tests/interactive/test_new.py tests/tables/test_dialects.py \
-	tests/tables/test_meanings.py tests/runs/test_export.py tests/models/test_onnx_declared.py \
-	tests/exchange/stores/test_credentials.py tests/exchange/stores/test_s3.py tests/console/test_guards.py \
-	tests/learners/encoder/test_embedding.py tests/client/test_google_function.py tests/client/test_dask.py
+LOWEST_TESTS := tests/tables/sql/test_command.py tests/ui/notebook/test_new.py tests/tables/detect/test_dialects.py \
+	tests/tables/schema/test_meanings.py tests/reports/runs/test_export.py tests/learners/prediction/test_onnx_declared.py \
+	tests/protocol/stores/test_credentials.py tests/protocol/stores/test_s3.py tests/ui/console/test_guards.py \
+	tests/learners/encoder/test_embedding.py tests/deployment/runtime/test_google_function.py tests/client/test_dask.py
 TOOLS := .cache/tools
 PROGRAMS := terraform=1.15.5 tflint minio-server minio-client actionlint shellcheck postgresql=18 \
 	terraform-provider-google=7.33.0 terraform-provider-azurerm=4.74.0 terraform-provider-azuread=3.8.0 \
@@ -69,12 +69,12 @@ emulate: $(VENV)/dev azurite  ## the digits across emulated clouds: the parent i
 
 dev: $(VENV)/dev azurite  ## install the development environment and the cloud emulators
 
-test: $(VENV)/dev azurite  ## the quick tests: run them before every commit
-	$(PYTEST) -n $(WORKERS) -m "not slow and not lengthy"
+test: $(VENV)/dev azurite  ## the quick tests: run them before every commit; AREA=tables runs only tests/tables
+	$(PYTEST) -n $(WORKERS) -m "not slow and not lengthy" $(AREA:%=tests/%)
 
 # One more process than cores, because many of these tests wait for a server or a timeout.
 test-long: $(VENV)/dev azurite transformers  ## the longer tests: whole runs, emulated clouds, the browser, Hugging Face models
-	$(PYTEST) -n $$(($(WORKERS) + 1)) -m "lengthy and not slow"
+	$(PYTEST) -n $$(($(WORKERS) + 1)) -m "lengthy and not slow" $(AREA:%=tests/%)
 
 installation: $(VENV)/dev azurite  ## install each role from the wheel, and the package from the sdist and from git; run the image's steps
 	PIP_COMPILE=false $(BIN)/python -m pytest -q tests/installation
@@ -113,10 +113,10 @@ soak: $(VENV)/dev azurite  ## MINUTES=10: check that federations give the same m
 
 conformance: $(VENV)/dev  ## STORE=gs://bucket/prefix: test the store contract against your bucket
 	@test -n "$(STORE)" || { echo "make conformance STORE=gs://bucket/prefix (or az://account/container, s3://bucket)"; exit 1; }
-	$(BIN)/python -m tests.exchange.stores.conformance '$(STORE)'
+	$(BIN)/python -m tests.protocol.stores.conformance '$(STORE)'
 
 typed: $(VENV)/dev $(AZURE_CLI)/ready  ## check each gcloud, az and terraform command in the docs, scripts and modules with its own parser
-	$(BIN)/python -m pytest -q tests/deploy/test_typed.py
+	$(BIN)/python -m pytest -q tests/infra/scripts/test_typed.py
 
 azurite:  ## install the Azure Storage emulator, which needs Node; without it, its tests are skipped
 	@test -d $(AZURITE) || ! command -v npm >/dev/null || \

@@ -17,7 +17,7 @@ Dollars = Annotated[float, Field(ge=0)]
 Counts = Mapping[str, float]
 
 ROUND: Counts = {"create": 3, "list": 2, "read": 8}
-"""Requests of a round to the parent bucket, whoever answers; tests/cloud/test_cost.py counts them."""
+"""Requests of a round to the parent bucket, whoever answers; tests/deployment/cloud/test_cost.py counts them."""
 ANSWER: Counts = {"create": 2, "list": 5, "read": 14}
 """The same for each client that answers."""
 OWN: Counts = {"create": 3, "list": 1, "read": 5}

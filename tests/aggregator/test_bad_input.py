@@ -20,12 +20,12 @@ from fedbucket.exchange.errors import FedbucketError
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.exchange.weights.file import WeightFile, open_weights
 from fedbucket.exchange.weights.layout import Layout, Tensor, dump
-from tests.support import hostile
-from tests.support.arithmetic import FIRST
-from tests.support.buckets import Bucket, Clock, contents
-from tests.support.federation import Federation
+from tests.support.federations import hostile
+from tests.support.federations.arithmetic import FIRST
+from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
-from tests.support.watched import Counting
+from tests.support.stores.buckets import Bucket, Clock, contents
+from tests.support.stores.watched import Counting
 
 SHAPES = {name: array.shape for name, array in FIRST.items() if array.dtype.kind == "f"}
 METADATA = {"federation": "orchard", "round": "0", "client": "birch"}

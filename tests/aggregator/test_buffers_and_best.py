@@ -9,8 +9,8 @@ from fedbucket.exchange.documents import find
 from fedbucket.exchange.public import name_buffers
 from fedbucket.exchange.records import Best
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import FIRST, model_file
-from tests.support.federation import Federation
+from tests.support.federations.arithmetic import FIRST, model_file
+from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
 
 OPTIMIZERS = [{"name": "fedavgm"}, {"name": "fedadam", "learning_rate": 0.1}]

@@ -12,11 +12,11 @@ from fedbucket.exchange.records import Cohort
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import FIRST, mean, model_file, reference, trained, update_file
-from tests.support.buckets import contents
-from tests.support.federation import TIME_LIMIT, Federation
+from tests.support.federations.arithmetic import FIRST, mean, model_file, reference, trained, update_file
+from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.settings import DEADLINE, EXAMPLES, PRIVATE, federation_settings
-from tests.support.watched import Crash, CrashingStore, Flaky, Killed, Unavailable, tolerated
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import Crash, CrashingStore, Flaky, Killed, Unavailable, tolerated
 
 PAIR = ("alder", "birch")
 SETTINGS = federation_settings(PAIR, rounds=2, quorum=2)

@@ -11,7 +11,7 @@ from fedbucket.aggregator import hashed
 from fedbucket.aggregator.hashed import HashedObject
 from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import StoreError, VersionMismatch
-from tests.support.buckets import Bucket, Clock
+from tests.support.stores.buckets import Bucket, Clock
 
 SIZE = 1000
 

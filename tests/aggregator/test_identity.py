@@ -29,9 +29,9 @@ from fedbucket.exchange.stores.file import FileStore
 from fedbucket.exchange.stores.memory import MemoryStore
 from fedbucket.exchange.weights import layout
 from fedbucket.exchange.weights.file import WeightFile, open_weights
-from tests.exchange.stores.backends import BACKENDS
-from tests.support.federation import Federation
+from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
+from tests.support.stores.backends import BACKENDS
 
 DTYPES = ("F64", "F32", "F16", "BF16")
 Wide = dict[str, NDArray[np.float64]]

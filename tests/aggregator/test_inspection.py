@@ -9,10 +9,10 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import NotFound
 from fedbucket.exchange.records import Pruned, RemovedUpdate, StoredUpdate
-from tests.support.arithmetic import FIRST, trained, update_file
-from tests.support.buckets import Bucket, contents
-from tests.support.federation import Federation
+from tests.support.federations.arithmetic import FIRST, trained, update_file
+from tests.support.federations.federation import Federation, copied
 from tests.support.settings import CLIENTS, DEADLINE, PRIVATE, federation_settings
+from tests.support.stores.buckets import contents
 
 
 def answers(federation: Federation) -> dict[str, str]:
@@ -212,16 +212,6 @@ def test_an_object_that_is_gone_is_bad_and_the_other_rounds_are_looked_at(missin
     federation = Federation().run()
     federation.parent_bucket = copied(federation, without=f"orchard/{missing}")
     assert verdicts(federation) == ["good", "bad", "good"]
-
-
-def copied(federation: Federation, without: str | None = None) -> Bucket:
-    """Return another bucket with the same objects, at other versions and times."""
-    copy = Bucket(federation.clock)
-    copy.create("another/object.json", b"{}")
-    for key, data in reversed(contents(federation.parent_bucket).items()):
-        if key != without:
-            copy.create(key, data)
-    return copy
 
 
 def test_an_update_that_was_changed_under_its_old_version_is_found():

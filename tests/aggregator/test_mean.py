@@ -21,9 +21,9 @@ from fedbucket.aggregator.strategies.mean import mean_of
 from fedbucket.aggregator.strategies.stripes import Change, model_header, write_data
 from fedbucket.exchange.stores.memory import MemoryStore
 from fedbucket.exchange.weights.file import WeightFile, open_weights
-from tests.support import arithmetic
-from tests.support.arithmetic import Arrays, file_of, model_file, update_file
-from tests.support.federation import Federation
+from tests.support.federations import arithmetic
+from tests.support.federations.arithmetic import Arrays, file_of, model_file, update_file
+from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
 
 SHAPES: dict[str, tuple[int, ...]] = {

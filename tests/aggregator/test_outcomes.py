@@ -10,8 +10,8 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.exchange import keys
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.stores.memory import MemoryStore
-from tests.client.masking.test_masked_rounds import opened
-from tests.support.masked import FIVE
+from tests.support.federations.masked import FIVE
+from tests.support.federations.unmasking import opened
 
 
 def test_clients_are_asked_for_their_shares_side_by_side() -> None:

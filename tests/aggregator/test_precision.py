@@ -11,8 +11,8 @@ from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlen
 from fedbucket.exchange.records import StoredUpdate
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import FIRST, update_file
-from tests.support.federation import Federation
+from tests.support.federations.arithmetic import FIRST, update_file
+from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, EXAMPLES, PRIVATE, federation_settings
 
 BY_PRECISION = {"name": "fedavg", "weights": "precision"}

@@ -2,8 +2,6 @@
 other or by all of it; and some random interleavings."""
 
 from collections.abc import Callable
-from functools import partial
-from random import Random
 from typing import Any
 
 import pytest
@@ -14,18 +12,16 @@ from fedbucket.exchange.errors import AlreadyExists, DifferentContent
 from fedbucket.exchange.records import Cohort
 from fedbucket.exchange.stores import exists
 from fedbucket.exchange.triggers.events import ObjectCreated
-from tests.support.arithmetic import FIRST, reference, trained, update_file
-from tests.support.buckets import contents
-from tests.support.federation import TIME_LIMIT, Federation
+from tests.support.federations.arithmetic import FIRST, reference, trained, update_file
+from tests.support.federations.federation import TIME_LIMIT, Federation
+from tests.support.federations.races import Act, race, receipt_event, schedules
 from tests.support.settings import DEADLINE, PRIVATE, federation_settings
-from tests.support.turns import Chooser, Turns, interruptions
-from tests.support.watched import WatchedStore
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import WatchedStore
 
 PAIR = ("alder", "birch")
 SETTINGS = federation_settings(PAIR, rounds=1, quorum=2)
 MODEL_1 = reference(SETTINGS, [PAIR])[1]
-
-Act = Callable[[Federation], object]
 
 
 def ready_to_close() -> Federation:
@@ -36,34 +32,8 @@ def ready_to_close() -> Federation:
     return federation
 
 
-def receipt_event(client: str) -> ObjectCreated:
-    key = str(keys.Receipt("orchard", 0, client))
-    return ObjectCreated("parent", key, f"parent:{key}")
-
-
 def aggregate(client: str) -> Act:
     return lambda federation: federation.deliver(receipt_event(client))
-
-
-def schedules(prepare: Callable[[], Federation], first: Act, second: Act) -> list[Chooser]:
-    """Return choosers for all interruptions of one by the other, and 50 random ones."""
-    calls = []
-    for act in (first, second):
-        federation, turns = prepare(), Turns()
-        federation.watch = turns.watch
-        turns.run([partial(act, federation)], min)
-        calls += turns.calls
-    return [*interruptions(calls), *(Random(seed).choice for seed in range(50))]
-
-
-def race(prepare: Callable[[], Federation], first: Act, second: Act, choose: Chooser) -> Federation:
-    """Return the federation after the race; none of the two may raise."""
-    federation, turns = prepare(), Turns()
-    federation.watch = turns.watch
-    turns.run([partial(first, federation), partial(second, federation)], choose)
-    assert turns.errors == [None, None], turns.steps
-    federation.watch = lambda store: store
-    return federation
 
 
 def writers(federation: Federation) -> int:

@@ -14,11 +14,11 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import CohortUnreadable, VersionMismatch
 from fedbucket.exchange.stores import cached
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import FIRST, file_of, mean, model_file, reference, trained, update_file
-from tests.support.buckets import contents
-from tests.support.federation import Federation
+from tests.support.federations.arithmetic import FIRST, file_of, mean, model_file, reference, trained, update_file
+from tests.support.federations.federation import Federation
 from tests.support.settings import DEADLINE, PRIVATE, federation_settings
-from tests.support.watched import WatchedStore
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import WatchedStore
 
 GOOD = trained(FIRST, "birch", 0)
 SOUND = update_file(GOOD, "birch", 0)

@@ -14,8 +14,8 @@ from fedbucket.aggregator.strategies.multi_krum import nearest
 from fedbucket.aggregator.strategies.robust import median_of, trimmed_mean_of
 from fedbucket.aggregator.strategies.stripes import Rule
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import Arrays, file_of
-from tests.support.weights import files_of, next_file, opened
+from tests.support.federations.arithmetic import Arrays, file_of
+from tests.support.federations.weights import files_of, next_file, opened
 
 MODEL = {"w": np.zeros(4, np.float32), "steps": np.array(3)}
 

@@ -4,7 +4,7 @@ import pytest
 
 from fedbucket.exchange import keys
 from fedbucket.operations.client_loop import Participation
-from tests.support.warm import start_private_federation
+from tests.support.federations.warm import start_private_federation
 
 
 @pytest.fixture(scope="module")

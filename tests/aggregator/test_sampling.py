@@ -10,8 +10,8 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.public import participants
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.weights import layout
-from tests.support.federation import Federation
-from tests.support.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.federation import Federation
+from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
 from tests.support.settings import DEADLINE, federation_settings
 
 SIX = ("alder", "birch", "cedar", "dogwood", "elm", "fir")

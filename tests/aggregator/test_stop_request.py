@@ -14,12 +14,12 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.public import newest_model
 from fedbucket.exchange.weights import layout
 from fedbucket.runs.table_models import read_bucket_model
-from tests.aggregator.test_sum_rounds import charges_of
-from tests.support.buckets import contents
-from tests.support.federation import Federation
+from tests.support.data.tables import TableFederation, table_settings
+from tests.support.federations.federation import Federation
+from tests.support.federations.sum_rounds import charges_of
 from tests.support.settings import PRIVATE, federation_settings
-from tests.support.tables import TableFederation, table_settings
-from tests.support.watched import Crash, CrashingStore, Flaky, Killed
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import Crash, CrashingStore, Flaky, Killed
 
 PAIR = ("alder", "birch")
 

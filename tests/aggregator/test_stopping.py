@@ -14,8 +14,8 @@ from fedbucket.exchange.public import FINAL
 from fedbucket.exchange.records import Cohort, StoredUpdate, Summary
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import reference
-from tests.support.federation import Federation
+from tests.support.federations.arithmetic import reference
+from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, EXAMPLES, federation_settings
 
 WEIGHTS = [EXAMPLES[client] for client in CLIENTS]

@@ -20,14 +20,13 @@ from fedbucket.exchange.stores import exists
 from fedbucket.exchange.stores.memory import MemoryStore
 from fedbucket.exchange.weights import layout
 from fedbucket.exchange.weights.file import Piece
-from tests.aggregator.test_inspection import copied
-from tests.aggregator.test_races import Act, race, receipt_event, schedules
-from tests.support.arithmetic import FIRST, Arrays, file_of, trained
-from tests.support.buckets import contents
-from tests.support.federation import Federation
+from tests.support.federations.arithmetic import FIRST, Arrays, file_of, trained
+from tests.support.federations.federation import Federation, copied
+from tests.support.federations.races import Act, race, receipt_event, schedules
+from tests.support.federations.weights import opened
 from tests.support.settings import EXAMPLES, federation_settings
-from tests.support.watched import Crash, CrashingStore, Killed
-from tests.support.weights import opened
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import Crash, CrashingStore, Killed
 
 FIVE = ("alder", "birch", "cedar", "dogwood", "elder")
 ETA, BETA_1, BETA_2, TAU = 0.3, 0.8, 0.9, 0.05

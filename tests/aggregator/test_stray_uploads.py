@@ -8,8 +8,8 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.stores import open_store
 from fedbucket.exchange.triggers import dispatch
 from fedbucket.exchange.triggers.events import ObjectCreated
-from tests.connection.federation import Federation, must
-from tests.support.member_folders import MemberFolders, read_json
+from tests.support.federations.connected import Federation, must
+from tests.support.studies.member_folders import MemberFolders, read_json
 
 
 def upload(bucket, name):

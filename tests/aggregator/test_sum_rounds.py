@@ -12,7 +12,7 @@ from fedbucket.aggregator.inspection import outcome, verify
 from fedbucket.aggregator.next_model import commit, read_summary
 from fedbucket.aggregator.receipts import validate_answer
 from fedbucket.client import rounds as client_rounds
-from fedbucket.client.ledger.ledger import Ledger, events_of
+from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import ConsentRefused, DifferentContent, SettingsError
@@ -32,10 +32,9 @@ from fedbucket.learners.sums.plans import learner_of, unused_settings
 from fedbucket.report.bucket import read_bucket
 from fedbucket.report.reader import read_findings, read_result
 from fedbucket.tables.columns import read_split
-from tests.support.buckets import contents
-from tests.support.tables import PATIENTS, PRIVACY, TableFederation, patients, schema, table_settings
-
-NO_PRIVACY = {"mechanism": "none"}
+from tests.support.data.tables import PATIENTS, PRIVACY, TableFederation, patients, schema, table_settings
+from tests.support.federations.sum_rounds import NO_PRIVACY, charges_of, run_with_absences
+from tests.support.stores.buckets import contents
 
 
 def auc_of(federation):
@@ -44,26 +43,8 @@ def auc_of(federation):
     return measure(model.outputs(rows.values), rows.values["y"])["auc"]
 
 
-def charges_of(federation, client):
-    return Ledger(federation.states[client], federation.client(client).settings.dataset).read()[1]
-
-
 def verdicts(store):
     return {each.verdict for each in verify(store, "study")}
-
-
-def run_with_absences(federation, absent):
-    """Run by timers alone; `absent(round)` gives the clients that miss a round."""
-    federation.start()
-    for _ in range(200):
-        federation.sweep_parent()
-        if federation.finished:
-            return federation
-        federation.offline = set(absent(newest_model(federation.parent_bucket, "study")))
-        for client in federation.settings.roster:
-            federation.sweep_client(client)
-        federation.clock.advance(45)
-    raise AssertionError("the study did not finish")
 
 
 def with_object(store, key, data):

@@ -6,8 +6,8 @@ from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.client import rounds as client_rounds
 from fedbucket.exchange import keys
-from tests.support.masked import MaskedFederation, masked_settings
-from tests.support.watched import WatchedStore
+from tests.support.federations.masked import MaskedFederation, masked_settings
+from tests.support.stores.watched import WatchedStore
 
 
 def requests_of_answers(clients: int) -> int:

@@ -9,9 +9,9 @@ from fedbucket.aggregator.next_model import commit
 from fedbucket.exchange import keys
 from fedbucket.exchange.records import Cohort, Receipt, RejectionCode, StoredUpdate
 from fedbucket.exchange.stores.memory import MemoryStore
-from tests.support.buckets import contents
-from tests.support.federation import Federation
+from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
+from tests.support.stores.buckets import contents
 
 Change = Callable[[Cohort], Cohort]
 

@@ -8,10 +8,10 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import CohortUnreadable
 from fedbucket.exchange.public import FINAL
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import FIRST, reference
-from tests.support.buckets import contents
-from tests.support.federation import TIME_LIMIT, Federation
+from tests.support.federations.arithmetic import FIRST, reference
+from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.settings import CLIENTS, DEADLINE, federation_settings
+from tests.support.stores.buckets import contents
 
 
 def test_a_void_round_passes_the_model_on_unchanged():

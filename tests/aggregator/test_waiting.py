@@ -11,10 +11,10 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import StoreError
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.stores.memory import MemoryStore
-from tests.support.arithmetic import FIRST, model_file
-from tests.support.federation import Federation
+from tests.support.federations.arithmetic import FIRST, model_file
+from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
-from tests.support.watched import WatchedStore
+from tests.support.stores.watched import WatchedStore
 
 CLIENTS = [f"client-{number:03d}" for number in range(100)]
 # What a call comes to in a cloud. A cold instance also lists each folder that it finds, here one.

@@ -1,6 +1,6 @@
 """Whole runs of the production handlers: three clients, three rounds, and every way in which delivery may be unkind.
 
-What must come of them is computed with NumPy alone (tests/support/arithmetic.py).
+What must come of them is computed with NumPy alone (tests/support/federations/arithmetic.py).
 """
 
 from collections import Counter
@@ -17,11 +17,11 @@ from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.errors import DifferentContent, InvalidDocument, StoreUnavailable
 from fedbucket.exchange.stores import exists, put
 from fedbucket.exchange.triggers.events import ObjectCreated
-from tests.support.arithmetic import FIRST, drift, file_of, model_file, reference, trained, update_file
-from tests.support.buckets import contents
-from tests.support.federation import Federation
+from tests.support.federations.arithmetic import FIRST, drift, file_of, model_file, reference, trained, update_file
+from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, DEADLINE, federation_settings
-from tests.support.watched import Crash, CrashingStore, Killed, WatchedStore, tolerated
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import Crash, CrashingStore, Killed, WatchedStore, tolerated
 
 ALL = [CLIENTS, CLIENTS, CLIENTS]
 

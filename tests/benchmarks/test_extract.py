@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.tables.extract import compare_tools
-from tests.support.databases import postgres
+from tests.support.servers.databases import postgres
 
 
 @pytest.mark.lengthy

@@ -12,8 +12,8 @@ from benchmarks.environments import flower_python
 from fedbucket.exchange import keys
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import model_file, update_file
-from tests.support.federation import Federation
+from tests.support.federations.arithmetic import model_file, update_file
+from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
 
 ROOT = Path(__file__).parents[2]

@@ -9,8 +9,8 @@ from fedbucket.emulators.storage import in_environment
 from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange import keys
 from fedbucket.exchange.stores import exists, open_store
-from tests.support import emulators
 from tests.support.checkout import copy_checkout
+from tests.support.servers import emulators
 
 
 @pytest.mark.lengthy

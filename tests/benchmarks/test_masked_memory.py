@@ -11,7 +11,7 @@ from fedbucket.client.masking.upload import masked_file
 from fedbucket.client.privacy.noise import system_bytes
 from fedbucket.exchange.masking.binding import Binding
 from fedbucket.exchange.weights import layout
-from tests.support.masked import FIVE, key_of, masked_settings
+from tests.support.federations.masked import FIVE, key_of, masked_settings
 
 PARENT = 100  # MiB, of which Python, NumPy and cryptography take 55
 

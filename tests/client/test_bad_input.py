@@ -16,12 +16,12 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import FedbucketError, InvalidTensorFile, TaskError
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.exchange.weights import layout
-from tests.support import hostile
-from tests.support.arithmetic import FIRST
-from tests.support.buckets import contents
-from tests.support.federation import Federation
+from tests.support.federations import hostile
+from tests.support.federations.arithmetic import FIRST
+from tests.support.federations.federation import Federation
 from tests.support.settings import PRIVATE, federation_settings
-from tests.support.watched import Counting
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import Counting
 
 TICKET = str(keys.Ticket("orchard", 0))
 SETTINGS = str(keys.Settings("orchard"))

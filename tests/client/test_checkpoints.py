@@ -28,12 +28,12 @@ from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.collation import load_batches
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
 from fedbucket.learners.neural.training import _Remaining
-from tests.learners.neural.tasks import make_task
-from tests.support.buckets import Bucket, Clock, contents
-from tests.support.federation import TIME_LIMIT, Federation
+from tests.support.federations.federation import TIME_LIMIT, Federation
+from tests.support.neural.task_file import task, write_data, write_task
+from tests.support.neural.tasks import make_task
 from tests.support.settings import client_settings, federation_settings
-from tests.support.tasks import task, write_data, write_task
-from tests.support.watched import Crash, CrashingStore, Killed
+from tests.support.stores.buckets import Bucket, Clock, contents
+from tests.support.stores.watched import Crash, CrashingStore, Killed
 
 # Whatever a loop has to carry over: running statistics, dropout, random augmentation, a buffer that is replaced and in
 # no weight file, half-precision weights.

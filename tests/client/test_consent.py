@@ -11,9 +11,9 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import ConsentRefused
 from fedbucket.exchange.settings import Budget, ClientSettings, FederationSettings
-from tests.support.buckets import contents
-from tests.support.federation import Federation
+from tests.support.federations.federation import Federation
 from tests.support.settings import PRIVATE, client_settings, federation_settings
+from tests.support.stores.buckets import contents
 
 PLAIN = federation_settings()
 OPEN = federation_settings(metrics={"share": "open"})

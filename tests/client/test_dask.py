@@ -19,10 +19,10 @@ from fedbucket.client.blocks import close_clusters
 from fedbucket.client.dask_cluster import Cluster
 from fedbucket.exchange.errors import BlockLost, ClusterError, SettingsError
 from fedbucket.learners.sums.table_sums import TableSums
-from tests.imports import ROOT
-from tests.support.blocks import client_with, sum_round, use_tiny_blocks, visits, write_parts
-from tests.support.dask_tasks import KillOnce, describe_worker
-from tests.support.tables import NUMERIC, schema, table_settings
+from tests.repository.imports import ROOT
+from tests.support.data.blocks import client_with, sum_round, use_tiny_blocks, visits, write_parts
+from tests.support.data.dask_tasks import KillOnce, describe_worker
+from tests.support.data.tables import NUMERIC, schema, table_settings
 
 # Depending on when a process is killed, Dask leaves a socket or a coroutine to the garbage collector.
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")

@@ -8,8 +8,8 @@ from fedbucket.client import data
 from fedbucket.client.data import data_source, fetch
 from fedbucket.exchange.errors import NotFound, SettingsError, VersionMismatch
 from fedbucket.exchange.settings import GoogleInAzure
-from tests.support.buckets import Bucket, Clock
-from tests.support.watched import Crash, CrashingStore, Unavailable
+from tests.support.stores.buckets import Bucket, Clock
+from tests.support.stores.watched import Crash, CrashingStore, Unavailable
 
 
 @pytest.fixture

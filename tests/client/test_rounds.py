@@ -28,12 +28,12 @@ from fedbucket.exchange.settings import Budget, FederationSettings
 from fedbucket.exchange.stores.memory import MemoryStore
 from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import FIRST, trained, update_file
-from tests.support.buckets import Bucket, answers, contents
-from tests.support.federation import TIME_LIMIT, Federation
+from tests.support.federations.arithmetic import FIRST, trained, update_file
+from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.patience import PATIENCE
 from tests.support.settings import DEADLINE, PRIVATE, client_settings, federation_settings
-from tests.support.watched import Crash, CrashingStore, Killed, tolerated
+from tests.support.stores.buckets import Bucket, answers, contents
+from tests.support.stores.watched import Crash, CrashingStore, Killed, tolerated
 
 PLAIN = federation_settings()
 NOISED = federation_settings(privacy=PRIVATE)

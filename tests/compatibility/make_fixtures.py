@@ -214,7 +214,7 @@ def record_table_study(old, folder, name, state, out):
     """Write one of `table_studies.STUDIES`, archive it, and return the text of its settings."""
     folder.mkdir()
     if name == "encoder":
-        from tests.learners.encoder.tiny import save_encoder  # it needs transformers
+        from tests.support.learners.tiny_encoders import save_encoder  # it needs transformers
 
         save_encoder(folder / "encoder", "text")
     killed_in_round = table_studies.KILLED_IN_ROUND.get(name, 0)

@@ -4,7 +4,7 @@ import pytest
 
 from fedbucket.client.holdout_key import public_holdout_key
 from tests.compatibility.make_fixtures import open_fixture
-from tests.compatibility.test_required_version import run_released
+from tests.compatibility.released_code import run_released
 from tests.support.checkout import ROOT
 
 PRINT_KEYS = """

@@ -1,9 +1,6 @@
 """The version that a study needs follows from its settings, and each release agrees with it."""
 
 import json
-import os
-import subprocess
-import sys
 from collections import ChainMap
 from itertools import combinations_with_replacement
 from pathlib import Path
@@ -15,8 +12,9 @@ from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import FederationSettings, validate
 from fedbucket.exchange.settings.releases import CONSTRAINTS, parse_version, read_schemas, required_version
 from tests.compatibility.make_fixtures import RELEASES, open_fixture
-from tests.support.member_folders import PRIVACY
-from tests.support.member_folders import TABLE as TODAYS_TABLE
+from tests.compatibility.released_code import run_released
+from tests.support.studies.member_folders import PRIVACY
+from tests.support.studies.member_folders import TABLE as TODAYS_TABLE
 
 TABLE = {name: value for name, value in TODAYS_TABLE.items() if name != "holdout"}
 READER = """
@@ -53,12 +51,6 @@ def released(version, tmp_path_factory):
     with open_fixture(f"{RELEASES[version]}/package") as content:
         content.extractall(folder)
     return folder
-
-
-def run_released(released, *arguments, given=""):
-    environment = os.environ | {"PYTHONPATH": str(released)}
-    command = [sys.executable, "-P", *arguments]
-    return subprocess.run(command, input=given, env=environment, capture_output=True, text=True, check=True).stdout
 
 
 def settings_with(**sections):

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 
 import fedbucket
 from fedbucket.commands import main
+from tests.compatibility.json_fields import field_names
 from tests.compatibility.make_fixtures import CLIENTS, EPSILON, READERS, ROUNDS, TASK_COMMITS, open_fixture
 from tests.support.patience import PATIENCE
 
@@ -41,14 +42,6 @@ def run():
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
-
-
-def field_names(value, path=""):
-    if isinstance(value, list):
-        return {name for item in value for name in field_names(item, f"{path}[]")}
-    if isinstance(value, dict):
-        return {name for key, item in value.items() for name in {f"{path}.{key}", *field_names(item, f"{path}.{key}")}}
-    return set()
 
 
 def objects():

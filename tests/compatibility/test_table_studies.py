@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.compatibility.json_fields import field_names
 from tests.compatibility.make_fixtures import open_fixture
 from tests.compatibility.table_studies import HERE, STUDIES, finish, read_results, read_state, relocate_members
-from tests.compatibility.test_stored_runs import field_names
 
 pytestmark = pytest.mark.parametrize(
     ("commit", "name"),

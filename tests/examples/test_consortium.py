@@ -10,7 +10,7 @@ from botocore.exceptions import ClientError
 from examples import consortium
 from fedbucket.exchange import keys
 from fedbucket.exchange.records import Finished
-from tests.deploy.minio import running_minio
+from tests.support.servers.minio import running_minio
 
 
 def connect(variables):

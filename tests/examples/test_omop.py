@@ -11,8 +11,8 @@ from sqlalchemy import NullPool, create_engine
 
 from examples.omop import __main__ as omop
 from examples.omop import databases
-from tests.support.databases import ScratchDatabase
-from tests.support.regression import assert_equals_reference
+from tests.support.learners.regression import assert_equals_reference
+from tests.support.servers.databases import ScratchDatabase
 
 pytestmark = pytest.mark.lengthy
 

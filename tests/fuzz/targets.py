@@ -13,10 +13,10 @@ from fedbucket.exchange.settings import FederationSettings, client_from_environm
 from fedbucket.exchange.stores.protocol import is_key
 from fedbucket.exchange.triggers.events import from_event_grid, from_gcs, from_s3
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import FIRST, update_file
+from tests.support.federations.arithmetic import FIRST, update_file
 from tests.support.settings import PRIVATE, federation_settings
 
-EVENTS = Path(__file__).parents[1] / "events"
+EVENTS = Path(__file__).parents[1] / "protocol/triggers/payloads"
 
 
 def file(data: bytes) -> None:

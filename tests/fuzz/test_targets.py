@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from tests.fuzz.corpus import kept
 from tests.fuzz.targets import TARGETS, seeds
-from tests.support import hostile
+from tests.support.federations import hostile
 
 EVERY_TARGET = pytest.mark.parametrize("target", TARGETS)
 

@@ -17,9 +17,9 @@ from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.exchange.triggers.logs import JsonLines
 from tests.infra.conditions import ADD, READ, WRITE, abac_allows, iam_allows
 from tests.infra.terraform import INFRA, MODULES, apply, blocks, text_of
-from tests.support.consortium import Consortium
-from tests.support.federation import Federation
+from tests.support.federations.federation import Federation
 from tests.support.settings import DEADLINE, PRIVATE, federation_settings
+from tests.support.studies.consortium import Consortium
 
 pytestmark = pytest.mark.skipif(not shutil.which("terraform"), reason="needs terraform")
 

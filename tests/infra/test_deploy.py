@@ -8,9 +8,9 @@ import click
 import pytest
 
 from fedbucket.commands import main
+from tests.infra.deploy_guide import DEPLOY, blocks_under
 from tests.infra.terraform import INFRA, blocks, text_of
 
-DEPLOY = (INFRA.parent / "docs" / "how-to" / "deploy.md").read_text(encoding="utf-8")
 LIBRARIES = (INFRA.parent / "deploy" / "azure-libraries.sh").read_text(encoding="utf-8")
 HOW_TO = INFRA.parent / "docs" / "how-to"
 LINES = [
@@ -18,13 +18,6 @@ LINES = [
     for block in re.findall(r"^```text\n(.*?)^```$", DEPLOY, re.MULTILINE | re.DOTALL)
     for line in block.splitlines()
 ]
-
-
-def blocks_under(title: str) -> list[list[str]]:
-    """Return the lines of each block to type, from the heading that begins so to the next heading."""
-    (text,) = re.findall(rf"^## {title}[^\n]*\n(.*?)(?=^## )", DEPLOY, re.MULTILINE | re.DOTALL)
-    shown = re.findall(r"^```text\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    return [block.splitlines() for block in shown if not block.startswith("$ ")]  # those show an output
 
 
 def values_in(lines: list[str]) -> list[str]:

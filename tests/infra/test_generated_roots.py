@@ -29,9 +29,9 @@ from fedbucket.exchange.invitations import read_card, read_invitation
 from fedbucket.exchange.settings import read_client
 from fedbucket.exchange.stores import open_store
 from tests.infra import terraform_stand_in
+from tests.infra.deploy_guide import blocks_under
 from tests.infra.terraform import INFRA, blocks, text_of
-from tests.infra.test_deploy import blocks_under
-from tests.support.parties import Parties, write_table
+from tests.support.studies.parties import Parties, write_table
 
 pytestmark = [
     pytest.mark.lengthy,

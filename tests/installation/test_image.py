@@ -14,9 +14,9 @@ import pytest
 
 from fedbucket.exchange import keys
 from fedbucket.exchange.stores import exists
-from tests.commands.test_client_run import PLAIN, Own
-from tests.installation.conftest import Installed
+from tests.installation.environments import Installed
 from tests.support.checkout import ROOT, copy_checkout
+from tests.support.deployment.own_machine import PLAIN, Own
 
 pytestmark = pytest.mark.slow
 

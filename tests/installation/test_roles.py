@@ -12,9 +12,10 @@ import pytest
 from fedbucket.commands import COMMANDS
 from fedbucket.emulators.stores.buckets import make_bucket
 from fedbucket.exchange.weights import layout
-from tests.installation.conftest import ROOT, Installed
-from tests.support import emulators
-from tests.support.tables import PATIENTS, patients, table_of, write_csv
+from tests.installation.environments import Installed
+from tests.support.checkout import ROOT
+from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
+from tests.support.servers import emulators
 
 pytestmark = pytest.mark.slow
 

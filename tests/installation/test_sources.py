@@ -7,7 +7,7 @@ from zipfile import ZipFile
 
 import pytest
 
-from tests.installation.conftest import install_into
+from tests.installation.environments import install_into
 from tests.support.checkout import ROOT, copy_checkout
 
 pytestmark = pytest.mark.slow

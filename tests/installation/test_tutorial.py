@@ -9,7 +9,7 @@ import pytest
 
 from fedbucket.emulators.azure_tools import find_azurite
 from tests.support.checkout import ROOT
-from tests.support.tutorial import Reader
+from tests.support.ui.tutorial import Reader
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from fedbucket.learners.sums.learner import Study, Total, run_in_memory
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.tables.columns import read_split
-from tests.support.tables import NUMERIC, table_of
+from tests.support.data.tables import NUMERIC, table_of
 
 INPUTS = {"age": NUMERIC, "dose": NUMERIC}
 MODELS = {

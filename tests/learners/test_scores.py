@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.learners.neural.scoring import score, score_constant
 from fedbucket.learners.neural.task import Task
 from fedbucket.results.scores import Scores, average, gains, is_error
-from tests.support.tasks import task
+from tests.support.neural.task_file import task
 
 AUC = """
     from sklearn.metrics import roc_auc_score

@@ -7,7 +7,7 @@ import pytest
 import fedbucket
 from fedbucket.exchange.errors import FedbucketError
 from fedbucket.local.simulator import Simulator
-from tests.models.studies import rows, write_study, write_table
+from tests.support.learners.table_studies import rows, write_study, write_table
 
 pytestmark = pytest.mark.lengthy
 

@@ -14,8 +14,8 @@ from fedbucket.exchange import keys
 from fedbucket.local.forked_clients import can_fork
 from fedbucket.local.run import run_federation
 from fedbucket.runs.folder import read_folder
-from tests.commands.test_cli import ROUNDS, model_of, new_federation
 from tests.support.patience import PATIENCE
+from tests.support.ui.command_line import ROUNDS, model_of, new_federation
 
 # The federation is small, and the machine may have one core.
 THREE_COPIES = """

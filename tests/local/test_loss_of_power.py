@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import fedbucket
-from tests.runs.test_api import new_federation
+from tests.support.ui.python_api import new_federation
 
 CHANGES = {"rounds": 3, "round.deadline": "90d"}  # by which no round is closed for being old
 BUCKET = Path("runs/clinic/buckets/parent/clinic")

@@ -15,8 +15,8 @@ from fedbucket.exchange.errors import RunStopped
 from fedbucket.local import executor, pool
 from fedbucket.local.run import run_federation
 from fedbucket.runs.folder import RunFolder, read_folder
-from tests.commands.test_cli import new_federation
 from tests.support.patience import PATIENCE
+from tests.support.ui.command_line import new_federation
 
 NOTES = """
 import os, numpy

@@ -1,36 +1,18 @@
 """What a person sees of a run on a terminal, and what a log file gets."""
 
-import fcntl
 import os
-import pty
 import re
-import struct
 import subprocess
 import sys
-import termios
-from collections.abc import Iterator
-from contextlib import contextmanager
 from io import StringIO
-from typing import TextIO
 
 import pytest
 
 from fedbucket.local.progress import Progress
 from tests.support.patience import PATIENCE
+from tests.support.ui.terminal import terminal
 
 CLIENTS = [f"client-{number:02d}" for number in range(1, 11)]
-
-
-@contextmanager
-def terminal(columns: int) -> Iterator[tuple[TextIO, int]]:
-    """A terminal so wide: what a program writes to, and where a person looks."""
-    looking, written = pty.openpty()
-    fcntl.ioctl(written, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
-    try:
-        with os.fdopen(written, "w") as out:
-            yield out, looking
-    finally:
-        os.close(looking)
 
 
 def shown(columns: int) -> str:

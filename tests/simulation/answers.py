@@ -9,7 +9,7 @@ from fedbucket.exchange.documents import Document
 from fedbucket.exchange.records import Ticket, Withdrawal
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import trained, update_file
+from tests.support.federations.arithmetic import trained, update_file
 
 KINDS = (
     "withdraws",

@@ -21,7 +21,7 @@ from tests.simulation import unmasking
 from tests.simulation.scheduler import Task, Violation
 from tests.simulation.world import PARENT, TIME_LIMIT, Wake, World
 from tests.support.settings import DEADLINE
-from tests.support.watched import Killed, Unavailable
+from tests.support.stores.watched import Killed, Unavailable
 
 _SECOND = 1.0  # stores tell ages in whole seconds
 

@@ -5,7 +5,7 @@ from fedbucket.exchange.stores import Store
 from tests.simulation.buckets import Bucket
 from tests.simulation.choices import Choices
 from tests.simulation.scheduler import Scheduler
-from tests.support.watched import Killed, Unavailable, WatchedStore
+from tests.support.stores.watched import Killed, Unavailable, WatchedStore
 
 BEFORE = ("fails before", "dies before", "waits 3 s before", "waits 15 s before", "waits 40 s before")
 AFTER = ("fails after", "dies after", "waits 3 s after", "waits 15 s after", "waits 40 s after")

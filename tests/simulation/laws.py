@@ -13,7 +13,7 @@ from tests.simulation.buckets import Creation
 from tests.simulation.duties import asked, closes, receipts
 from tests.simulation.scheduler import Violation
 from tests.simulation.world import TIME_LIMIT, World
-from tests.support.arithmetic import Arrays, mean, model_file
+from tests.support.federations.arithmetic import Arrays, mean, model_file
 from tests.support.settings import DEADLINE, EXAMPLES
 
 _VOID_ROUNDS = 3  # in a row, that finish a run

@@ -22,8 +22,8 @@ from fedbucket.exchange.masking.shamir import RandomBytes
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.weights import layout
 from tests.simulation.scheduler import Scheduler
-from tests.support.arithmetic import Arrays
-from tests.support.masked import key_of
+from tests.support.federations.arithmetic import Arrays
+from tests.support.federations.masked import key_of
 
 Difference = Mapping[str, NDArray[np.float64]]
 

@@ -17,7 +17,7 @@ from tests.simulation import answers
 from tests.simulation.accidents import Accidents
 from tests.simulation.liars import DEALERS, SPOILED, Liars, dealt
 from tests.simulation.scenario import granted
-from tests.support.arithmetic import difference
+from tests.support.federations.arithmetic import difference
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

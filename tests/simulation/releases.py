@@ -17,7 +17,7 @@ from tests.simulation.price import epsilon_of
 from tests.simulation.scenario import granted
 from tests.simulation.scheduler import Violation
 from tests.simulation.world import TIME_LIMIT, Learning, World
-from tests.support.arithmetic import difference, trained
+from tests.support.federations.arithmetic import difference, trained
 
 
 def check(world: World, client: str) -> None:

@@ -7,7 +7,7 @@ from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.exchange.settings import Budget, ClientSettings, FederationSettings
 from tests.simulation.choices import Choices
 from tests.simulation.price import epsilon_of
-from tests.support.masked import masked_settings
+from tests.support.federations.masked import masked_settings
 from tests.support.settings import DEADLINE, PRIVATE, client_settings, federation_settings
 
 NAMES = ("alder", "birch", "cedar", "dogwood", "elm")

@@ -8,7 +8,7 @@ from itertools import count
 from greenlet import getcurrent, greenlet
 
 from tests.simulation.choices import Choices
-from tests.support.watched import Killed
+from tests.support.stores.watched import Killed
 
 BEGIN = 1_700_000_000.0  # seconds since 1970
 

@@ -20,11 +20,11 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import FedbucketError
 from fedbucket.exchange.stores import READ_LIMIT, ObjectInfo, Store, Writer, exists
 from fedbucket.exchange.triggers.events import ObjectCreated
-from tests.support.arithmetic import reference
-from tests.support.buckets import Bucket
-from tests.support.federation import Federation
+from tests.support.federations.arithmetic import reference
+from tests.support.federations.federation import Federation
 from tests.support.settings import DEADLINE, PRIVATE, federation_settings
-from tests.support.watched import Killed
+from tests.support.stores.buckets import Bucket
+from tests.support.stores.watched import Killed
 
 PAIR = ("alder", "birch")
 Act = Callable[[Federation], object]

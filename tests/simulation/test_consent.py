@@ -30,12 +30,12 @@ from fedbucket.exchange.weights import layout
 from fedbucket.learners.sums.plans import learner_of
 from fedbucket.operations.start import first_table_model
 from fedbucket.tables.columns import Split
+from tests.simulation.consortium_steps import step
 from tests.simulation.mutants import Edit, Mutant
-from tests.simulation.test_consortium import step
-from tests.support.consortium import DAY, Consortium
+from tests.support.data.tables import PRIVACY, columns_of, schema
 from tests.support.settings import CLIENTS
-from tests.support.tables import PRIVACY, columns_of, schema
-from tests.support.watched import Flaky, WatchedStore, tolerated
+from tests.support.stores.watched import Flaky, WatchedStore, tolerated
+from tests.support.studies.consortium import DAY, Consortium
 
 pytestmark = pytest.mark.lengthy
 MASKED = {"secure_aggregation": {"colluding": 1}}

@@ -11,34 +11,18 @@ import pytest
 
 from fedbucket.aggregator import inspection
 from fedbucket.aggregator.rounds import request_stop
-from fedbucket.client.studies import relay
 from fedbucket.client.studies.deciding import record_withdrawal
 from fedbucket.exchange import keys
 from fedbucket.exchange.public import newest_model
 from fedbucket.exchange.stores import exists
+from tests.simulation.consortium_steps import step
 from tests.simulation.mutants import Edit, Mutant
-from tests.support.consortium import DAY, MASKED, TIME_LIMIT, Consortium
 from tests.support.settings import CLIENTS
-from tests.support.watched import Flaky, WatchedStore, tolerated
+from tests.support.stores.watched import Flaky, WatchedStore
+from tests.support.studies.consortium import DAY, MASKED, Consortium
 
 pytestmark = pytest.mark.lengthy
 ENDINGS = {"absence": {"rounds"}, "stop": {"stopped", "rounds"}, "withdrawal": {"abandoned", "declined", "rounds"}}
-
-
-def step(consortium, random):
-    """Let one function run: for an event, which may be lost or come again, or for a timer."""
-    with tolerated():
-        if consortium.events and random.random() < 0.8:
-            event = consortium.events.pop(random.randrange(len(consortium.events)))
-            consortium.events += [event] * (random.random() < 0.1)
-            if random.random() > 0.1:
-                consortium.deliver(event)
-            return
-        consortium.clock.advance(TIME_LIMIT)
-        if (party := random.choice([*CLIENTS, None])) is None:
-            consortium.sweep_parent()
-        elif party not in consortium.offline:
-            relay.sweep(consortium.member(party))
 
 
 def simulate(seed, accident):

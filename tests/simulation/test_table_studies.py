@@ -10,10 +10,10 @@ from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon
 from fedbucket.exchange import keys
 from fedbucket.exchange.documents import sha256
-from tests.aggregator.test_sum_rounds import NO_PRIVACY, charges_of
-from tests.support.buckets import contents
-from tests.support.tables import TableFederation, table_settings
-from tests.support.watched import Crash, CrashingStore, Flaky, Killed
+from tests.support.data.tables import TableFederation, table_settings
+from tests.support.federations.sum_rounds import NO_PRIVACY, charges_of
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import Crash, CrashingStore, Flaky, Killed
 
 pytestmark = pytest.mark.lengthy
 PATIENT = {"quorum": 3, "deadline": 10**6}  # so that no crash makes a client miss a round

@@ -29,10 +29,10 @@ from tests.simulation.masking import Masking
 from tests.simulation.others import Others
 from tests.simulation.scenario import NEVER, draw, granted, own_settings
 from tests.simulation.scheduler import BEGIN, Scheduler, Task, Violation
-from tests.support.arithmetic import FIRST, Arrays, difference, model_file
-from tests.support.masked import key_of
+from tests.support.federations.arithmetic import FIRST, Arrays, difference, model_file
+from tests.support.federations.masked import key_of
 from tests.support.settings import DEADLINE
-from tests.support.watched import Killed
+from tests.support.stores.watched import Killed
 
 TIME_LIMIT = 20.0  # seconds that a function may run
 TRAINING_STEPS = 2  # after each of which training may be saved

@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 from fedbucket.emulators.stores.processes import Created
-from tests.support.faulty import CUT, DELAYED, LOST, REFUSED, Fault, Faulty
+from tests.support.stores.faulty import CUT, DELAYED, LOST, REFUSED, Fault, Faulty
 
 _FAULTS = (REFUSED, LOST, CUT, DELAYED, 503)
 _LOST = 1 / 10  # of notifications; clouds lose fewer, but here one is hardly ever under way when its sender is killed

@@ -12,7 +12,7 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.stores.memory import MemoryStore
 from tests.soak.disturbances import Victims, kills, troubles
 from tests.soak.run import NAME, disturbed, models_in, undisturbed, what_is_wrong
-from tests.support.buckets import Clock
+from tests.support.stores.buckets import Clock
 
 VICTIMS = Victims(["parent 0", "hospital-a 0"], ["azure", "gcs"], ["azure", "gcs", "s3"], ["own hardware"])
 

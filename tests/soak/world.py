@@ -24,7 +24,7 @@ from fedbucket.exchange.settings import ClientSettings, FederationSettings, Pare
 from fedbucket.exchange.stores import open_store
 from tests.soak.disturbances import Disturbance, Victims
 from tests.soak.network import Line, lossy
-from tests.support.faulty import serving
+from tests.support.stores.faulty import serving
 
 TIME_LIMIT = 10  # seconds: who is killed is waited for no longer
 TIMER = 2.0  # seconds between two sweeps

@@ -3,7 +3,7 @@
 gcp-storage-emulator ignores preconditions, serves one request at a time, does not paginate, and sends no generation
 with a download. This request handler adds atomic preconditions, a thread per connection, pages, generations, and
 resumable uploads that can be cancelled and queried. It responds as Google's own test server does
-(https://github.com/googleapis/storage-testbench); `tests/emulation/test_gcs_answers.py` compares the two.
+(https://github.com/googleapis/storage-testbench); `tests/local/emulators/test_gcs_answers.py` compares the two.
 
 For every created or overwritten object it prints one JSON line with the resource, as in a notification. With a folder,
 acknowledged objects survive a kill. The library's own persistence loses all of them if it is killed during a write.

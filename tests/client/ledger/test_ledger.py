@@ -28,11 +28,11 @@ from fedbucket.exchange.stores import Store
 from fedbucket.exchange.stores.file import FileStore
 from fedbucket.exchange.weights import layout
 from tests.client.ledger import charging_process
-from tests.support.buckets import Bucket, Clock, contents
-from tests.support.private import DELTA, gaussian_epsilon, oracle_epsilon
+from tests.support.federations.private import DELTA, gaussian_epsilon, oracle_epsilon
 from tests.support.settings import PRIVATE, client_settings, federation_settings
-from tests.support.turns import Turns, interruptions
-from tests.support.watched import Crash, CrashingStore, WatchedStore
+from tests.support.stores.buckets import Bucket, Clock, contents
+from tests.support.stores.turns import Turns, interruptions
+from tests.support.stores.watched import Crash, CrashingStore, WatchedStore
 
 PARENT = Bucket(Clock())  # a parent bucket that has nothing of this client
 NONCE = bytes(range(32))

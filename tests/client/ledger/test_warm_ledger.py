@@ -13,10 +13,10 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import LedgerError
 from fedbucket.exchange.stores import exists
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import FIRST
-from tests.support.buckets import contents
+from tests.support.federations.arithmetic import FIRST
+from tests.support.federations.warm import start_private_federation
 from tests.support.settings import client_settings
-from tests.support.warm import start_private_federation
+from tests.support.stores.buckets import contents
 
 ROUND = 2
 ENTRIES_PER_ROUND = 3

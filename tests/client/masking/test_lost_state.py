@@ -8,8 +8,8 @@ import pytest
 from fedbucket.client import rounds as client_rounds
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import LedgerError, SecondCohort
-from tests.client.masking.test_masked_rounds import opened, replaced, request
-from tests.support.masked import MaskedFederation, masked_settings
+from tests.support.federations.masked import MaskedFederation, masked_settings
+from tests.support.federations.unmasking import opened, replaced, request
 from tests.support.settings import PRIVATE
 
 OPEN: Mapping[str, Any] = {}

@@ -17,11 +17,11 @@ from fedbucket.exchange.promise import epsilon_if_masks_fail
 from fedbucket.exchange.public import newest_model
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.local_training import initial_model
-from tests.learners.neural.tasks import assignment, make_task, separable, trainer
-from tests.support.arithmetic import FIRST, reference
-from tests.support.masked import FIVE, MaskedFederation, masked_settings
-from tests.support.member_folders import TABLE, MemberFolders, run, text
+from tests.support.federations.arithmetic import FIRST, reference
+from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.neural.tasks import assignment, make_task, separable, trainer
 from tests.support.settings import federation_settings
+from tests.support.studies.member_folders import TABLE, MemberFolders, run, text
 
 pytestmark = pytest.mark.lengthy
 DP_SGD = {"mechanism": "dp-sgd", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0, "sampling_probability": 0.25}

@@ -14,13 +14,14 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.exchange import keys
 from fedbucket.exchange.errors import ConsentRefused, SecondCohort
-from fedbucket.exchange.records import Outcome, UnmaskAnswer, UnmaskRequest
+from fedbucket.exchange.records import UnmaskAnswer
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import reference
-from tests.support.buckets import contents
-from tests.support.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.arithmetic import reference
+from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.unmasking import garbled, opened, outcome, replaced, request
 from tests.support.settings import PRIVATE
-from tests.support.watched import WatchedStore
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import WatchedStore
 
 
 def same(models: list[bytes], expected: list[bytes]) -> None:
@@ -32,30 +33,6 @@ def same(models: list[bytes], expected: list[bytes]) -> None:
 
 def without(*absent: str) -> list[str]:
     return [client for client in FIVE if client not in absent]
-
-
-def opened(rounds: int = 1, **sections: object) -> MaskedFederation:
-    """Return a federation whose first cohort waits for its masks to be removed."""
-    federation = MaskedFederation(masked_settings(rounds=rounds, **sections)).start()
-    federation.deliver_until(keys.UnmaskTicket("orchard", 0))
-    federation.events.clear()
-    return federation
-
-
-def request(federation: MaskedFederation, client: str, round_: int = 0) -> UnmaskRequest:
-    key = str(keys.UnmaskRequest("orchard", client, round_))
-    return UnmaskRequest.from_bytes(federation.parent_bucket.read(key), key)
-
-
-def outcome(federation: MaskedFederation, round_: int = 0) -> Outcome:
-    key = str(keys.Outcome("orchard", round_))
-    return Outcome.from_bytes(federation.parent_bucket.read(key), key)
-
-
-def replaced(federation: MaskedFederation, key: keys.Key, data: bytes) -> None:
-    """Let the parent put another object in place of its own."""
-    federation.parent_bucket.remove(str(key))
-    federation.parent_bucket.create(str(key), data)
 
 
 def test_the_sum_of_masked_updates_is_the_mean_of_the_plain_ones() -> None:
@@ -188,18 +165,6 @@ def test_a_lying_answer_does_not_count() -> None:
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert sorted(outcome(federation).answers) == without("alder")
     same(federation.models, reference(federation.settings, [FIVE]))
-
-
-def garbled(federation: MaskedFederation, dealer: str, recipients: tuple[str, ...]) -> None:
-    """Let `dealer` have sealed nothing of use for `recipients`."""
-    for recipient in recipients:
-        asked = request(federation, recipient)
-        rows = [
-            member.model_copy(update={"row": b"\0" * len(member.row)}) if member.client == dealer else member
-            for member in asked.members
-        ]
-        changed = asked.model_copy(update={"members": tuple(rows)})
-        replaced(federation, keys.UnmaskRequest("orchard", recipient, 0), changed.to_bytes())
 
 
 def test_a_dispute_costs_a_round_at_most_and_then_one_of_the_two_is_left_out() -> None:

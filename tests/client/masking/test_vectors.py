@@ -13,7 +13,7 @@ from fedbucket.exchange.masking.binding import Binding
 from fedbucket.exchange.masking.shamir import split
 from fedbucket.exchange.masking.streams import OWN, PAIR, add_mask
 from fedbucket.exchange.weights import layout
-from tests.support.masked import key_of, masked_settings
+from tests.support.federations.masked import key_of, masked_settings
 
 FORMAT = Path(__file__).parents[3] / "docs" / "specification" / "format.md"
 THREE = ("alder", "birch", "cedar")

@@ -20,9 +20,9 @@ from fedbucket.client.privacy.noise_level import estimate_noise_level
 from fedbucket.exchange.errors import InvalidTensorFile, PrivacyError, SettingsError, UnsupportedModel
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.neural.convex import full_batch_steps, refuse_unknown_convexity
-from tests.support.buckets import Bucket, Clock
-from tests.support.private import DELTA, EPSILON, gaussian_epsilon, oracle_epsilon
+from tests.support.federations.private import DELTA, EPSILON, gaussian_epsilon, oracle_epsilon
 from tests.support.settings import PRIVATE, client_settings, federation_settings
+from tests.support.stores.buckets import Bucket, Clock
 
 EXAMPLE = PRIVATE | {"unit": "example"}
 DP_SGD = {

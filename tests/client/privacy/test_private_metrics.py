@@ -18,8 +18,7 @@ from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.per_example.slots import random_slots
 from fedbucket.learners.neural.training import count_correct
-from tests.support.clipped import in_order
-from tests.support.private import (
+from tests.support.federations.private import (
     EPSILON,
     LEDGER,
     MECHANISMS,
@@ -32,9 +31,10 @@ from tests.support.private import (
     outcome,
     real,
 )
+from tests.support.neural.clipped import in_order
+from tests.support.neural.task_file import task, write_data
 from tests.support.settings import client_settings
-from tests.support.tasks import task, write_data
-from tests.support.watched import Crash, CrashingStore, Killed, tolerated
+from tests.support.stores.watched import Crash, CrashingStore, Killed, tolerated
 
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 

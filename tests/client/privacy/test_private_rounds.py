@@ -21,10 +21,9 @@ from fedbucket.exchange import keys
 from fedbucket.exchange.errors import ConsentRefused, LedgerError
 from fedbucket.exchange.stores import Store
 from fedbucket.exchange.weights import layout
-from tests.support.arithmetic import FIRST, model_file
-from tests.support.buckets import Bucket, answers, contents
-from tests.support.federation import TIME_LIMIT
-from tests.support.private import (
+from tests.support.federations.arithmetic import FIRST, model_file
+from tests.support.federations.federation import TIME_LIMIT
+from tests.support.federations.private import (
     EPSILON,
     LEDGER,
     MECHANISMS,
@@ -40,8 +39,9 @@ from tests.support.private import (
     with_history,
 )
 from tests.support.settings import client_settings
-from tests.support.turns import Turns
-from tests.support.watched import Crash, CrashingStore, Killed, Unavailable, WatchedStore, tolerated
+from tests.support.stores.buckets import Bucket, answers, contents
+from tests.support.stores.turns import Turns
+from tests.support.stores.watched import Crash, CrashingStore, Killed, Unavailable, WatchedStore, tolerated
 
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 

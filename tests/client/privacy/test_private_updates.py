@@ -25,9 +25,8 @@ from fedbucket.learners.neural import local_training as learn
 from fedbucket.operations.start import describe_noise_level
 from fedbucket.report.bucket import read_bucket
 from fedbucket.report.reader import read_result
-from tests.support.arithmetic import FIRST, Arrays, file_of, model_file
-from tests.support.buckets import Bucket
-from tests.support.private import (
+from tests.support.federations.arithmetic import FIRST, Arrays, file_of, model_file
+from tests.support.federations.private import (
     DELTA,
     EPSILON,
     MECHANISMS,
@@ -41,6 +40,7 @@ from tests.support.private import (
     with_history,
 )
 from tests.support.settings import federation_settings
+from tests.support.stores.buckets import Bucket
 
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 

@@ -18,7 +18,7 @@ from fedbucket.learners.sums.plans import learner_for
 from fedbucket.models.onnx_export import to_onnx
 from fedbucket.tables.columns import Split
 from fedbucket.tables.fitness import assess
-from tests.support.tables import NUMERIC, columns_of, table_of, write_csv
+from tests.support.data.tables import NUMERIC, columns_of, table_of, write_csv
 
 INPUTS = {"risk": NUMERIC, "size": NUMERIC, "years": NUMERIC}
 LOG_LINK = {"method": 2, "link": "log", "site_effects": True}

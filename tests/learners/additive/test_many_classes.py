@@ -7,7 +7,7 @@ from sklearn.metrics import log_loss
 
 from fedbucket.learners.additive import multiclass_newton
 from fedbucket.learners.additive.evaluation import list_warnings
-from tests.support.tables import NUMERIC, columns_of, fit, table_of
+from tests.support.data.tables import NUMERIC, columns_of, fit, table_of
 
 
 def fit_clusters(classes, decay, solver=2):

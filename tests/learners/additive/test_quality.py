@@ -11,7 +11,7 @@ from sklearn.preprocessing import StandardScaler
 from fedbucket.learners.additive.baseline import fit_without_noise
 from fedbucket.learners.additive.evaluation import list_warnings, read_evaluation
 from fedbucket.learners.evaluation.table_metrics import measure
-from tests.support.tables import NUMERIC, PATIENTS, columns_of, fit, patients, table_of
+from tests.support.data.tables import NUMERIC, PATIENTS, columns_of, fit, patients, table_of
 
 
 def numeric(inputs, targets, classes):

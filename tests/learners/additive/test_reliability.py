@@ -7,8 +7,8 @@ import pytest
 
 from fedbucket.learners.additive.kind import AdditiveKind
 from fedbucket.learners.additive.methods import estimate_study_noise
-from tests.learners.additive.sites import draw, fit_sites
-from tests.support.tables import columns_of, schema, table_settings
+from tests.support.data.tables import columns_of, schema, table_settings
+from tests.support.learners.additive_sites import draw, fit_sites
 
 
 def list_codes(subject):

@@ -5,8 +5,8 @@ import pytest
 
 from fedbucket.learners.evaluation.site_calibration import find_miscalibration
 from fedbucket.learners.evaluation.table_metrics import auc
-from tests.learners.additive.sites import INPUTS, draw, fit_sites
-from tests.support.tables import table_of
+from tests.support.data.tables import table_of
+from tests.support.learners.additive_sites import INPUTS, draw, fit_sites
 
 pytestmark = pytest.mark.lengthy
 LEVELS = {"hill": -2.5, "port": 0.0, "town": -1.0}

@@ -15,9 +15,9 @@ from fedbucket.exchange.weights import layout
 from fedbucket.learners.arrays.detection import is_array_task
 from fedbucket.learners.site import SiteAccess
 from fedbucket.operations.start import first_model
-from tests.support.consortium import TASK as DIGEST
-from tests.support.consortium import Consortium
 from tests.support.settings import PRIVATE, client_settings, federation_settings
+from tests.support.studies.consortium import TASK as DIGEST
+from tests.support.studies.consortium import Consortium
 
 TASK = """
 import numpy as np

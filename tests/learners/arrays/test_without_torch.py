@@ -17,8 +17,8 @@ from fedbucket.exchange.documents import sha256
 from fedbucket.exchange.weights import layout
 from fedbucket.scaffold import new_federation
 from fedbucket.scaffold.templates import TEMPLATES
-from tests.support.member_folders import MemberFolders
 from tests.support.patience import PATIENCE
+from tests.support.studies.member_folders import MemberFolders
 
 pytestmark = pytest.mark.lengthy
 

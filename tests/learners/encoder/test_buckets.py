@@ -26,9 +26,9 @@ from fedbucket.exchange.stores.memory import MemoryStore
 from fedbucket.exchange.sums import SUM
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
-from tests.learners.encoder.tiny import save_encoder, write_images
-from tests.support.member_folders import run
-from tests.support.parties import Parties
+from tests.support.learners.tiny_encoders import save_encoder, write_images
+from tests.support.studies.member_folders import run
+from tests.support.studies.parties import Parties
 
 pytestmark = pytest.mark.lengthy
 _PREFIXES = count()

@@ -2,7 +2,6 @@
 
 import shutil
 from itertools import count
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -17,8 +16,6 @@ from fedbucket.exchange.errors import TaskError, TrainingPaused
 from fedbucket.exchange.settings import read_client, read_federation
 from fedbucket.exchange.stores.memory import MemoryStore
 from fedbucket.exchange.sums import SUM
-from fedbucket.learners.encoder.cache import EmbeddingCache
-from fedbucket.learners.encoder.embedder import Embedder
 from fedbucket.learners.encoder.files import pin_encoder, read_pinned
 from fedbucket.learners.encoder.network import Network
 from fedbucket.learners.encoder.proposal import EncoderRequest
@@ -26,13 +23,9 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
 from fedbucket.scaffold.trial import federation_from
 from fedbucket.tables.columns import read_split
-from tests.learners.encoder.tiny import save_encoder, write_images
+from tests.support.learners.tiny_encoders import embed, save_encoder, write_images
 
 pytestmark = pytest.mark.lengthy
-
-
-def embed(folder, reads, cells):
-    return Embedder(pin_encoder(str(folder), reads, "x"), None, EmbeddingCache(), "test").embed(cells, Path())
 
 
 def test_other_rows_change_no_bit_of_an_embedding_and_none_stops_the_others(encoders, tmp_path):

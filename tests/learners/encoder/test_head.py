@@ -10,7 +10,7 @@ from fedbucket.learners.encoder.head import Head
 from fedbucket.learners.sums.learner import Study, Total, run_in_memory
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.tables.columns import Columns, Split
-from tests.learners.test_bounds import largest_moves
+from tests.support.learners.sensitivity import largest_moves
 
 PRIVATE = NOISES["ε = 4, secure aggregation"]
 

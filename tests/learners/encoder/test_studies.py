@@ -17,8 +17,8 @@ from fedbucket.exchange.errors import ConsentRefused
 from fedbucket.exchange.settings import read_federation
 from fedbucket.learners.encoder.proposal import DEFAULT_ENCODERS
 from fedbucket.tables.columns import read_split
-from tests.learners.encoder.tiny import write_images, write_notes
-from tests.support.member_folders import MemberFolders, read_json, run, text
+from tests.support.learners.tiny_encoders import write_images, write_notes
+from tests.support.studies.member_folders import MemberFolders, read_json, run, text
 
 pytestmark = pytest.mark.lengthy
 POOR = "likely to make this model poor"
@@ -140,7 +140,7 @@ def test_the_default_text_encoder_gives_the_embedding_of_transformers():
     import torch
     from transformers import AutoModel, AutoTokenizer
 
-    from tests.learners.encoder.test_embedding import embed
+    from tests.support.learners.tiny_encoders import embed
 
     name, note = DEFAULT_ENCODERS["text"], "Chest pain since this morning."
     with torch.no_grad():

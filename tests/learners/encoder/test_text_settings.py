@@ -15,8 +15,8 @@ from fedbucket.learners.encoder.files import pin_encoder, read_pinned
 from fedbucket.learners.encoder.network import Network
 from fedbucket.learners.encoder.proposal import DEFAULT_ENCODERS
 from fedbucket.learners.encoder.scripts import MULTILINGUAL_ENCODER, warn_of_script
-from tests.learners.encoder.tiny import save_encoder, write_notes
-from tests.support.member_folders import read_json, run, text
+from tests.support.learners.tiny_encoders import save_encoder, write_notes
+from tests.support.studies.member_folders import read_json, run, text
 
 pytestmark = pytest.mark.lengthy
 OTHER_SCRIPTS = {

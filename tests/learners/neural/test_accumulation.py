@@ -7,7 +7,7 @@ from torch.utils.data import TensorDataset
 
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.learners.neural.accumulation import limit_micro_batch
-from tests.learners.neural.tasks import make_task, separable, study, train_rounds
+from tests.support.neural.tasks import make_task, separable, study, train_rounds
 
 X, Y = separable()
 

@@ -18,7 +18,7 @@ from fedbucket.learners.neural.private_training import digest_rows, private_rows
 from fedbucket.learners.neural.round_time import RoundTimer
 from fedbucket.learners.neural.scoring import score, score_constant
 from fedbucket.learners.neural.weights import load_into
-from tests.learners.neural.tasks import assignment, final_metrics, make_task, separable, study, trainer
+from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, trainer
 from tests.support.settings import client_settings
 
 X, Y = separable()

@@ -14,9 +14,9 @@ from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.local_training import initial_model
 from fedbucket.learners.neural.snapshots import tensors_of
 from fedbucket.operations.start import first_model
-from tests.support.federation import Federation
+from tests.support.federations.federation import Federation
+from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import federation_settings
-from tests.support.tasks import task, write_data, write_task
 
 ENCODED = """
 def model():
@@ -38,7 +38,7 @@ def encoded(value: float = 1.0) -> str:
 
 
 def run(folder: Path, rounds: int = 2) -> Federation:
-    from tests.learners.neural.test_local_training import learning
+    from tests.support.neural.local_training import learning
 
     settings = federation_settings(rounds=rounds, train={"learning_rate": 1.0, "local_epochs": 5})
     federation = Federation(settings)
@@ -72,7 +72,7 @@ def test_load_puts_the_trained_weights_on_the_base(tmp_path: Path):
 
 
 def test_a_client_with_another_base_is_refused_by_name_before_it_trains(tmp_path: Path):
-    from tests.learners.neural.test_local_training import assigned, learning
+    from tests.support.neural.local_training import assigned, learning
 
     settings = federation_settings()
     first = initial_model(task(tmp_path, encoded()), settings)
@@ -85,7 +85,7 @@ def test_a_client_with_another_base_is_refused_by_name_before_it_trains(tmp_path
 
 
 def test_a_parent_cannot_put_an_encoder_of_its_own_under_the_adapter(tmp_path: Path):
-    from tests.learners.neural.test_local_training import assigned, learning
+    from tests.support.neural.local_training import assigned, learning
 
     settings = federation_settings()
     honest = layout.load(initial_model(task(tmp_path, encoded()), settings))

@@ -17,7 +17,7 @@ from fedbucket.learners.neural.tensor_digests import checksum_of, digest_of, has
 from fedbucket.learners.neural.weights import arrays_of
 from fedbucket.local.run import run_federation
 from fedbucket.scaffold import new_federation
-from tests.learners.neural.tasks import assignment, make_task, separable, study, trainer
+from tests.support.neural.tasks import assignment, make_task, separable, study, trainer
 
 VALUES = torch.arange(210.0).reshape(5, 6, 7).sin() * 100
 TENSORS = {

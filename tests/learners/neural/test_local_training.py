@@ -21,24 +21,12 @@ from fedbucket.exchange.errors import TaskError, UnsupportedModel
 from fedbucket.exchange.settings import FederationSettings
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
-from tests.support.federation import Federation
+from tests.support.federations.federation import Federation
+from tests.support.neural.local_training import assigned, learning, no_noise
+from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import PRIVATE, client_settings, federation_settings
-from tests.support.tasks import task, write_data, write_task
 
 EXAMPLES = 50  # of birch, by the settings
-
-
-def no_noise(count: int) -> Any:
-    raise AssertionError(f"{count} draws of noise in a training without privacy")
-
-
-def learning(folder: Path, settings: FederationSettings, client: str = "birch") -> LocalTraining:
-    own = client_settings(client, settings).model_copy(update={"data": "own.npz"})
-    return LocalTraining(own, folder, no_noise, no_noise)
-
-
-def assigned(settings: FederationSettings, model: bytes) -> Assignment:
-    return Assignment(client_settings("birch", settings).agreement[0], settings, 0, model, None, NO_CHECKPOINTS)
 
 
 def learned(

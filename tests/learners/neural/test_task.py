@@ -11,7 +11,7 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.exchange.settings import TrainSettings
 from fedbucket.learners.neural.task import load_task
 from fedbucket.learners.neural.training import evaluate, fit
-from tests.support.tasks import TASK, task, write_data, write_task
+from tests.support.neural.task_file import TASK, task, write_data, write_task
 
 STEP = TrainSettings(learning_rate=0.1, batch_size=4)
 EXAMPLES = TensorDataset(torch.randn(6, 2), torch.zeros(6, dtype=torch.long))

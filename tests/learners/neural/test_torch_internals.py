@@ -15,10 +15,10 @@ from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.learners.neural import torch_internals
 from fedbucket.learners.neural.per_example import layer_hooks
 from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics
-from tests.commands.test_cli import new_federation
-from tests.imports import ROOT, production
-from tests.support.clipped import clipped_gradient_sum
+from tests.repository.imports import ROOT, production
+from tests.support.neural.clipped import clipped_gradient_sum
 from tests.support.patience import PATIENCE
+from tests.support.ui.command_line import new_federation
 
 WITHOUT_PRIVATE_NAMES = """
 import torch, torch._functorch.autograd_function, torch._functorch.utils
@@ -30,7 +30,7 @@ torch.compiler.is_compiling = lambda: False
 import fedbucket
 from pathlib import Path
 fedbucket.run("clinic", changes={"rounds": 1}, simulate=True, baselines=False, quiet=True, out="run")
-from tests.support.clipped import clipped_gradient_sum
+from tests.support.neural.clipped import clipped_gradient_sum
 rows, targets = torch.ones(3, 2), torch.zeros(3, dtype=torch.long)
 assert clipped_gradient_sum(torch.nn.Linear(2, 2), torch.nn.functional.cross_entropy, rows, targets, 1.0).tensors
 """

@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.exchange.settings import TrainSettings
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import derive_seed, evaluate, fit, seed_secretly
-from tests.support.tasks import task
+from tests.support.neural.task_file import task
 
 # Least squares: the loss is the mean of (x·w + b − y)², its gradient is known.
 LOSS = """

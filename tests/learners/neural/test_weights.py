@@ -9,7 +9,7 @@ from torch.nn import BatchNorm1d, Linear, Module, Sequential
 from fedbucket.exchange.errors import InvalidTensorFile, TaskError
 from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.weights import arrays_of, floating, load_into
-from tests.support.modules import module_file
+from tests.support.neural.modules import module_file
 
 
 class Everything(Module):

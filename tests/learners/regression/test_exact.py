@@ -13,7 +13,7 @@ from fedbucket.exchange.errors import TaskError
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.sums.wide_sums import narrow, widen
-from tests.support.regression import TERMS, assert_equals_reference, pool, simulate_sites
+from tests.support.learners.regression import TERMS, assert_equals_reference, pool, simulate_sites
 
 FAMILIES = {"gaussian": sm.families.Gaussian, "binomial": sm.families.Binomial, "poisson": sm.families.Poisson}
 

@@ -14,7 +14,7 @@ from fedbucket.exchange.errors import InvalidTensorFile
 from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.learners.trees.table_model import load_trees
 from fedbucket.models.onnx_export import oldest_runtime, to_onnx
-from tests.learners.trees.forests import INPUTS, fit, generate, tree_table
+from tests.support.learners.forests import INPUTS, fit, generate, tree_table
 
 BOUNDED = INPUTS | {"b": {"kind": "numeric", "range": [5000.0, 90_000.0], "missing": 20_000.0}}
 CASES = [(0, False, 1500), (2, False, 1500), (3, False, 1500), (2, True, 1500), (2, False, 12)]

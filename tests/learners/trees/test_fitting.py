@@ -12,8 +12,8 @@ from fedbucket.learners.trees import learner as learner_module
 from fedbucket.learners.trees.histograms import STEP
 from fedbucket.learners.trees.learner import TreesLearner
 from fedbucket.tables.columns import Split
-from tests.learners.trees.forests import fit, generate, tree_table
-from tests.support.tables import NUMERIC, columns_of
+from tests.support.data.tables import NUMERIC, columns_of
+from tests.support.learners.forests import fit, generate, tree_table
 
 
 def quality(model, rows):

@@ -9,9 +9,9 @@ import fedbucket
 from fedbucket.aggregator.inspection import verify
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.settings import read_federation
-from tests.learners.trees.forests import generate
-from tests.support.member_folders import TABLE, MemberFolders, read_json, run, text
-from tests.support.tables import PATIENTS, TableFederation, schema, table_settings
+from tests.support.data.tables import PATIENTS, TableFederation, schema, table_settings
+from tests.support.learners.forests import generate
+from tests.support.studies.member_folders import TABLE, MemberFolders, read_json, run, text
 
 NO_PRIVACY = {"mechanism": "none"}
 WARNING = "reconstruct single rows"

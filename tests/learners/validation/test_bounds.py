@@ -13,7 +13,7 @@ from fedbucket.learners.sums.plans import learner_for
 from fedbucket.learners.validation import classes
 from fedbucket.learners.validation.predictions import PINNED, pack_file
 from fedbucket.tables.columns import Split, join_columns
-from tests.support.tables import NUMERIC, PRIVACY, schema, table_of, table_settings
+from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_of, table_settings
 
 INPUTS = {"a": NUMERIC, "p": {"kind": "numeric", "range": [0, 1]}, "ward": {"kind": "category", "levels": ["a", "b"]}}
 SCORE = {"coefficients": {"a": 1e6, "ward": {"b": -3.0}}, "points": {"p": [[0.5, 2.0]]}}

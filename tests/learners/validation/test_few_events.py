@@ -13,7 +13,7 @@ from benchmarks.tables.validation import ALL, make_table, run_study
 from fedbucket.learners.validation.results import ValidationResults
 from fedbucket.results.few_events import estimate_event_ratio, estimate_share, find_poisson_limits
 from fedbucket.results.intervals import around
-from tests.support.tables import columns_of
+from tests.support.data.tables import columns_of
 
 RATIO = "observed_over_expected"
 

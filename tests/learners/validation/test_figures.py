@@ -18,7 +18,7 @@ from benchmarks.tables.validation import (
 from fedbucket.results.intervals import around
 from fedbucket.results.pooling import pool
 from fedbucket.tables.columns import join_columns
-from tests.support.tables import columns_of
+from tests.support.data.tables import columns_of
 
 TABLES = {
     "classes": lambda **more: make_table(True, **more),

@@ -13,8 +13,8 @@ import fedbucket
 from fedbucket.exchange.errors import SettingsError
 from fedbucket.exchange.public import read_settings
 from fedbucket.exchange.versions import read_requirement
-from tests.support.member_folders import ROWS, TABLE, MemberFolders, read_json, run, text
-from tests.support.tables import PATIENTS, schema, table_settings
+from tests.support.data.tables import PATIENTS, schema, table_settings
+from tests.support.studies.member_folders import ROWS, TABLE, MemberFolders, read_json, run, text
 
 DISCLOSURE = "every party sees each site's own figures"
 SCORE = 'link = "logit"\nintercept = -3\n[coefficients]\nAGE = 0.04\nward = { B = 1 }\n[points]\nage = [[70, 0.5]]\n'

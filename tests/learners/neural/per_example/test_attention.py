@@ -8,8 +8,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fedbucket.learners.neural.per_example.layer_hooks import Taps
-from tests.learners.neural.per_example.test_clipped_sum import one_by_one
-from tests.support.clipped import clipped_gradient_sum
+from tests.support.neural.clipped import clipped_gradient_sum, one_by_one
 
 LATER = torch.ones(5, 5, dtype=torch.bool).triu(1)
 CALLS = {

@@ -11,8 +11,8 @@ from torch.nn import functional
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients, UnsupportedModel
 from fedbucket.learners.neural.per_example.layer_hooks import find_layers
 from fedbucket.learners.neural.per_example.slots import random_slots
-from tests.cases.count import right_answers
-from tests.support.clipped import clipped_gradient_sum, in_order, narrow_sums, without
+from tests.security.regressions.count import right_answers
+from tests.support.neural.clipped import clipped_gradient_sum, in_order, narrow_sums, one_by_one, without
 
 
 class Tied(nn.Module):
@@ -257,23 +257,11 @@ import sys
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
-from tests.support.clipped import clipped_gradient_sum
+from tests.support.neural.clipped import clipped_gradient_sum
 model = nn.Sequential(nn.Unflatten(1, (1, 2, 2)), nn.Conv2d(1, 5, 2), nn.Flatten(), nn.LayerNorm(5), nn.Linear(5, 3))
 clipped_gradient_sum(model, cross_entropy, torch.ones(8, 4), torch.zeros(8).long(), 1.0)
 print({"torch._dynamo", "sympy"} & sys.modules.keys())  # a function that starts for one round has no second for them
 """
-
-
-def one_by_one(model, x, y, clip_norm):
-    parameters = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
-    sums = {name: torch.zeros(parameter.shape, dtype=torch.float64) for name, parameter in parameters.items()}
-    for i in range(len(x)):
-        loss = functional.cross_entropy(model(x[i : i + 1]), y[i : i + 1])
-        gradients = [gradient.double() for gradient in torch.autograd.grad(loss, list(parameters.values()))]
-        norm = math.sqrt(sum(float(gradient.square().sum()) for gradient in gradients))
-        for total, gradient in zip(sums.values(), gradients, strict=True):
-            total += gradient * min(1.0, clip_norm / norm)
-    return sums
 
 
 @pytest.mark.filterwarnings("ignore:LSTM with projections is not supported with oneDNN")  # of the plain model

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from fedbucket.learners.neural.per_example import float32_sum as narrow
 from fedbucket.learners.neural.per_example.gradients import of_linear
-from tests.support.clipped import clipped_gradient_sum
+from tests.support.neural.clipped import clipped_gradient_sum
 
 
 def added(gradients: Tensor, present: Tensor, target: float = 1.0) -> tuple[Tensor, int]:

@@ -18,7 +18,7 @@ from fedbucket.learners.neural.per_example.lazy_rows import LazyClippedGradients
 from fedbucket.learners.neural.per_example.model_state import ModelState
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained, is_round_length
 from fedbucket.learners.neural.per_example.slots import HOLE
-from tests.learners.neural.tasks import assignment, make_task, study, trainer
+from tests.support.neural.tasks import assignment, make_task, study, trainer
 
 
 @dataclass(slots=True)

@@ -6,9 +6,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fedbucket.learners.neural.evaluation import evaluate
-from tests.learners.neural.per_example.test_clipped_sum import one_by_one
-from tests.learners.neural.tasks import final_metrics, make_task, study
-from tests.support.clipped import clipped_gradient_sum
+from tests.support.neural.clipped import clipped_gradient_sum, one_by_one
+from tests.support.neural.tasks import final_metrics, make_task, study
 
 transformers = pytest.importorskip("transformers", reason="transformers is not installed")
 SMALL = {"hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4, "intermediate_size": 64, "vocab_size": 50}

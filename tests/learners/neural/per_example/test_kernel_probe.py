@@ -14,7 +14,7 @@ from fedbucket.learners.neural import correct_count
 from fedbucket.learners.neural.per_example import clipped_sum, kernel_probe
 from fedbucket.learners.neural.per_example.slots import HOLE
 from fedbucket.learners.neural.task import Task
-from tests.support.clipped import clipped_gradient_sum, in_order, without
+from tests.support.neural.clipped import clipped_gradient_sum, in_order, without
 
 CPU, ROWS = torch.device("cpu"), 16
 

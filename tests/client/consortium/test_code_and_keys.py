@@ -1,0 +1,82 @@
+"""Only the approved bytes of a task run, and no copy of a masking key stays behind."""
+
+import os
+import py_compile
+
+import numpy as np
+import pytest
+
+from fedbucket.client.private_state import open_state
+from fedbucket.client.studies.private_keys import create_masking_key
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.kinds import kind_of
+from tests.support.studies.consortium import Consortium
+from tests.support.studies.member_folders import MemberFolders, run, text
+
+ARRAYS = "def initial_weights(): return {'w': [0.0]}\ndef train(weights, *_): return {'w': weights['w'] + 1}\n"
+TORCH = "def model(): pass\ndef data(source, split): pass\n"
+TRACE = "open(__file__ + '.ran', 'a').write('{}')\n"
+KINDS = pytest.mark.parametrize(
+    "code", [ARRAYS, pytest.param(TORCH, marks=pytest.mark.lengthy)], ids=["numpy", "torch"]
+)
+
+
+def load(path, approved):
+    return kind_of(Consortium().settings(terms={"task_sha256": sha256(approved.encode())}), path).load_task()
+
+
+@KINDS
+def test_a_replaced_task_does_not_run(tmp_path, code):
+    (tmp_path / "task.py").write_text(code + TRACE.format("B"))
+    with pytest.raises(TaskError, match="so it was not run"):
+        load(tmp_path / "task.py", code + TRACE.format("A"))
+    assert not (tmp_path / "task.py.ran").exists()
+
+
+@KINDS
+def test_cached_bytecode_of_other_code_does_not_run(tmp_path, code):
+    path = tmp_path / "task.py"
+    path.write_text(code + TRACE.format("B"))
+    py_compile.compile(str(path), invalidation_mode=py_compile.PycInvalidationMode.UNCHECKED_HASH)
+    path.write_text(approved := code + "from pathlib import Path\nPath(__file__ + '.ran').write_text('A')\n")
+    load(path, approved)
+    assert (tmp_path / "task.py.ran").read_text() == "A"
+
+
+@pytest.mark.parametrize("command", [("approve", "--show"), ("check",)], ids=["approve", "check"])
+@pytest.mark.parametrize(("place", "may_run"), [("stray.py", False), ("tasks/task.py", True)])
+def test_before_a_decision_only_an_installed_task_runs(tmp_path, command, place, may_run):
+    grove, code = MemberFolders(tmp_path), ARRAYS + "from pathlib import Path\nPath(__file__ + '.ran').touch()\n"
+    (tmp_path / "alder/tasks").mkdir()
+    (tmp_path / "alder" / place).write_text(code)
+    model = layout.dump({"w": np.zeros(1)}, {"federation": "grove.first", "round": "0"})
+    grove.start(terms={"task_sha256": sha256(code.encode())}, table=None, model=model, privacy={"mechanism": "none"})
+    result = run(command[0], grove.file("alder"), *command[1:])
+    assert (tmp_path / "alder" / f"{place}.ran").exists() == may_run
+    assert may_run or "tasks/" in text(result)
+
+
+@pytest.mark.parametrize("killed", ["before the link", "after the link", "in an earlier version"])
+def test_deleting_a_key_deletes_what_a_killed_writer_left(tmp_path, monkeypatch, killed):
+    store, key, link = open_state((tmp_path / "keys").as_uri()), str(keys.MaskingKey("grove.first")), os.link
+    left = []
+
+    def note_copy(source, target):
+        left.append((source, source.read_bytes()))
+        link(source, target)
+
+    monkeypatch.setattr(os, "link", note_copy)
+    for study in ("grove.first", "grove.second"):
+        create_masking_key(store, study, os.urandom)
+    for source, secret in left:
+        source.write_bytes(secret)
+    if killed == "before the link":
+        (store.root / key).unlink()
+    elif killed == "in an earlier version":
+        left[0][0].unlink()
+        link(store.root / key, left[0][0].with_name("0" * 32))
+    store.remove(key)
+    assert [path.read_bytes() for path in store.root.rglob("*") if path.is_file()] == [left[1][1]] * 2

@@ -1,0 +1,68 @@
+"""A deployed member checks its table before "ready", and keeps a copy only while a study uses it."""
+
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.stores import open_store
+from fedbucket.exchange.triggers.events import ObjectCreated
+from tests.support.studies import deployed_member
+from tests.support.studies.deployed_member import has_decided, instance
+
+pytestmark = pytest.mark.lengthy
+
+
+network = deployed_member.network
+
+
+@pytest.mark.parametrize("rows", [b"", b'1,"unclosed\n,,,,,\n'])
+def test_ready_needs_the_table_and_its_header_but_no_valid_row(network, rows):
+    data = open_store("gs://data")
+    data.remove("births.csv")
+    with pytest.raises(ExceptionGroup) as missing:
+        instance().sweep("timer")
+    assert missing.group_contains(Exception, match="not ready.*no object births.csv")
+    data.create("births.csv", b"mother_id,smokes,breathes\n")
+    with pytest.raises(ExceptionGroup) as renamed:
+        instance().sweep("timer")
+    assert renamed.group_contains(Exception, match="not ready.*agreed columns")
+    assert not has_decided(network)
+    data.remove("births.csv")
+    data.create("births.csv", b"mother_id,smoker,ventilated\n" + rows)
+    instance().sweep("timer")
+    assert has_decided(network)
+
+
+def test_each_instance_keeps_its_copy_until_the_study_ends(network):
+    instance("events").sweep("timer")
+    network.sweep_parent()
+    instance("timer").sweep("timer")
+    assert len(list(Path().glob("*/*/*/births.csv"))) == 2
+    network.sweep_parent()
+    instance("timer").sweep("timer")
+    assert not list(Path("timer").iterdir())
+    instance("events").handle(ObjectCreated("inbox", "other", "event"))
+    assert not list(Path("events").iterdir())
+
+
+def test_one_execution_of_a_job_answers_every_round(network, monkeypatch):
+    network.start("model", options="--set rounds=4")
+    instance().sweep("timer")
+    network.approve("model")
+    monkeypatch.setattr("fedbucket.commands.client_job.logs.log_as_json", lambda: None)
+    monkeypatch.setattr("fedbucket.commands.client_job.heed_sigterm", lambda: lambda: False)
+    clock = SimpleNamespace(monotonic=count().__next__, sleep=lambda _: network.sweep_parent())
+    monkeypatch.setattr("fedbucket.commands.client_job.time", clock)
+    environment = {"FEDBUCKET_CLIENT": Path("client.toml").read_text(), "CLOUD_RUN_JOB": "job"}
+    assert CliRunner().invoke(main, ["client", "job"], env=environment, catch_exceptions=False).exit_code == 0
+    assert len(network.uploads("model")) == read_settings(network.bucket, "one.model").total_rounds
+
+
+def test_start_estimates_the_duration(network):
+    printed = network.start("model", "--set rounds=8")
+    assert "about three minutes plus computing time" in printed

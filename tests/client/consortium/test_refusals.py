@@ -1,0 +1,202 @@
+"""Whatever the parent relays or replays, a member pays only for what a person approved, among confirmed members."""
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from fedbucket.client.masking.private_key import new_key
+from fedbucket.client.studies import relay
+from fedbucket.client.studies.private_keys import read_signing_key
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import MemberEntry, Members, read_members, read_opening
+from fedbucket.exchange.errors import ConsentRefused
+from fedbucket.exchange.signatures import verifying_key
+from fedbucket.exchange.stores import exists
+from tests.support.federations.arithmetic import FIRST, model_file
+from tests.support.settings import PRIVATE
+from tests.support.stores.buckets import contents
+from tests.support.studies.consortium import ID, MASKED, NAME, Consortium
+
+PARENT_KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
+
+
+def opened(study="first", consortium=None):
+    """Return a masked study whose model 0 exists, and for which no client has trained."""
+    consortium = consortium or Consortium()
+    settings = consortium.start(study, **MASKED)
+    consortium.approve(settings)
+    consortium.sweep_clients()
+    consortium.deliver_until(keys.Model(settings.name, 0))
+    consortium.events.clear()
+    return consortium, settings
+
+
+def replace_object(bucket, key, data):
+    bucket.remove(str(key))
+    bucket.create(str(key), data)
+
+
+def signed(decision, key, **fields):
+    changed = decision.model_copy(update=fields)
+    return changed.model_copy(update={"signature": key.sign(changed.signed_text).hex()})
+
+
+def assert_refused(consortium, settings, match):
+    with pytest.raises(ExceptionGroup) as raised:
+        relay.sweep(consortium.member("alder"))
+    assert raised.group_contains(ConsentRefused, match=match)
+    assert consortium.ledger("alder").charges(settings.sha256) == []
+    assert not exists(consortium.bucket, str(keys.Answer(settings.name, "alder", 0)))
+
+
+FORGERIES = {
+    "a swapped key": lambda ready: ready | {"birch": ready["birch"].model_copy(update={"masking_key": new_key()[1]})},
+    "a key signed by the parent": lambda ready: (
+        ready | {"birch": signed(ready["birch"], PARENT_KEY, masking_key=new_key()[1])}
+    ),
+    "another member's decision": lambda ready: ready | {"birch": ready["cedar"]},
+    "an invented member": lambda ready: ready | {"mallory": signed(ready["birch"], PARENT_KEY, client="mallory")},
+    "a member left out": lambda ready: {client: ready[client] for client in ("alder", "birch")},
+}
+
+
+@pytest.mark.parametrize("forgery", FORGERIES)
+def test_a_forged_opening_is_refused_before_any_charge(forgery):
+    consortium, settings = opened()
+    opening = read_opening(consortium.bucket, settings.name)
+    forged = opening.model_copy(update={"ready": FORGERIES[forgery](opening.ready)})
+    replace_object(consortium.bucket, keys.Opening(settings.name), forged.to_bytes())
+    assert_refused(consortium, settings, "opening.json")
+
+
+def test_a_decision_from_an_earlier_study_is_refused():
+    consortium, first = opened()
+    consortium.settle()
+    _, second = opened("second", consortium)
+    earlier, opening = (read_opening(consortium.bucket, each.name) for each in (first, second))
+    replayed = opening.model_copy(update={"ready": opening.ready | {"birch": earlier.ready["birch"]}})
+    replace_object(consortium.bucket, keys.Opening(second.name), replayed.to_bytes())
+    assert_refused(consortium, second, "not signed for this study by birch")
+
+
+def test_clients_that_were_shown_different_keys_cannot_be_unmasked():
+    consortium, settings = opened()
+    opening = read_opening(consortium.bucket, settings.name)
+    colluding = read_signing_key(consortium.states["cedar"], NAME)
+    other = opening.ready | {"cedar": signed(opening.ready["cedar"], colluding, masking_key=new_key()[1])}
+    consortium.states["alder"].create(
+        str(keys.Opening(settings.name)), opening.model_copy(update={"ready": other}).to_bytes()
+    )
+    consortium.settle()
+    answer = consortium.bucket.read(str(keys.UnmaskAnswer(settings.name, "birch", 0)))
+    assert b'"alder": null' in answer  # both hold the right keys of each other, and still share no secret
+
+
+def test_a_study_that_starts_without_an_approval_gets_nothing():
+    consortium = Consortium()
+    settings = consortium.start(quorum=2)
+    consortium.approve(settings, "birch", "cedar")
+    consortium.settle(after=settings.study.wait)
+    assert consortium.ending(settings) == ("rounds", 3)
+    assert consortium.learners["alder"].calls == []
+    assert all(keys.is_heartbeat(info.key) for info in consortium.bucket.list(f"{NAME}/updates/alder/"))
+
+
+@pytest.mark.parametrize("source", ["another study", "another client"])
+def test_a_replayed_approval_is_refused(source):
+    consortium = Consortium()
+    first, second = (consortium.start(study, **MASKED) for study in ("first", "second"))
+    approval = consortium.approval(*{"another study": ("alder", first), "another client": ("birch", second)}[source])
+    consortium.approvals["alder"].create(str(keys.Approval(second.name)), approval.to_bytes())
+    assert_refused(consortium, second, "is the decision of")
+    assert not exists(consortium.bucket, str(keys.Decision(second.name, "alder")))
+
+
+def test_settings_that_change_after_the_approval_are_refused():
+    consortium, settings = opened()
+    weaker = consortium.settings(privacy=PRIVATE | {"epsilon": 16.0}, **MASKED)
+    replace_object(consortium.bucket, keys.Settings(settings.name), weaker.to_bytes())
+    assert_refused(consortium, weaker, "settings_sha256 is pinned")
+
+
+@pytest.mark.parametrize("when", ["before the decision", "after the start"])
+def test_changed_task_code_is_refused(when):
+    if when == "after the start":
+        consortium, settings = opened()
+    else:
+        consortium = Consortium()
+        consortium.approve(settings := consortium.start(**MASKED))
+    consortium.tasks["alder"] = {"8" * 64: "task.py"}
+    assert_refused(consortium, settings, "not installed or has changed")
+    assert consortium.learners["alder"].calls == []
+
+
+def test_a_roster_with_a_client_outside_the_member_list_cannot_be_approved():
+    consortium = Consortium()
+    settings = consortium.start(clients=["alder", "birch", "mallory"], **MASKED)
+    with pytest.raises(ConsentRefused, match="not on the member list: mallory"):
+        consortium.approve(settings, "alder")
+
+
+def test_an_invented_member_changes_the_fingerprint_and_does_not_pass_for_the_confirmed_list():
+    consortium = Consortium()
+    confirmed = read_members(consortium.bucket, NAME)
+    consortium.entries.append(MemberEntry(id="mallory", signing_key=verifying_key(PARENT_KEY)))
+    consortium.admit()
+    assert read_members(consortium.bucket, NAME).fingerprint != confirmed.fingerprint
+    with pytest.raises(ConsentRefused, match="another member list"):
+        consortium.approve(consortium.start(**MASKED), "alder", members=confirmed)
+
+
+@pytest.mark.parametrize("change", ["own key", "consortium"])
+def test_a_member_list_with_another_key_for_the_client_or_of_another_consortium_is_refused(change):
+    consortium = Consortium()
+    swapped = (MemberEntry(id="alder", signing_key=verifying_key(PARENT_KEY)), *consortium.entries[1:])
+    members = Members(consortium=NAME, id=ID, members=swapped)
+    if change == "consortium":
+        members = Members(consortium=NAME, id="2" * 64, members=tuple(consortium.entries))
+    consortium.bucket.create(str(keys.Members(NAME, 1)), members.to_bytes())
+    with pytest.raises(ConsentRefused, match="another signing key" if change == "own key" else "another consortium"):
+        consortium.approve(consortium.start(**MASKED), "alder")
+
+
+def test_a_deleted_masking_key_is_never_recreated():
+    consortium, settings = opened()
+    consortium.masking_keys["alder"].remove(str(keys.MaskingKey(settings.name)))
+    for key in (keys.Decision(settings.name, "alder"), keys.Model(settings.name, 0), keys.Opening(settings.name)):
+        saved = consortium.bucket.read(str(key))
+        consortium.bucket.remove(str(key))
+    relay.sweep(consortium.member("alder"))
+    assert contents(consortium.masking_keys["alder"]) == {}
+    consortium.bucket.create(str(key), saved)
+    consortium.bucket.create(str(keys.Model(settings.name, 0)), model_file(settings, 0, FIRST))
+    assert_refused(consortium, settings, "never recreated")
+
+
+def test_a_closed_study_is_not_reopened():
+    consortium, settings = opened()
+    consortium.offline.add("cedar")
+    consortium.settle()
+    consortium.settle(after=settings.study.wait)
+    consortium.bucket.remove(str(keys.Finished(settings.name)))
+    replace_object(consortium.bucket, keys.Model(settings.name, 1), model_file(settings, 1, FIRST))
+    assert relay.prepare_study(consortium.member("alder"), settings.name) is None
+
+
+@pytest.mark.parametrize("data", [b"{", b"[" * 10_000, None], ids=["damaged", "huge", "unsigned"])
+def test_an_invalid_decision_counts_as_a_refusal(data):
+    consortium = Consortium()
+    settings = consortium.start(**MASKED)
+    consortium.approve(settings, "alder")
+    consortium.settle()
+    copied = consortium.bucket.read(str(keys.Decision(settings.name, "alder"))).replace(b"alder", b"birch")
+    consortium.bucket.create(str(keys.Decision(settings.name, "birch")), data or copied)
+    consortium.settle()
+    assert read_opening(consortium.bucket, settings.name).declined == {"birch": "invalid"}
+
+
+@pytest.mark.parametrize(
+    "change", [{"purpose": "Another"}, {"members_sha256": "2" * 64}, {"task_sha256": "3" * 64}, {"wait": 60}]
+)
+def test_the_approved_digest_covers_every_study_setting(change):
+    consortium = Consortium()
+    assert consortium.settings(study="first").sha256 != consortium.settings("first", terms=change).sha256

@@ -1,0 +1,90 @@
+"""A member whose instance stays warm through several studies."""
+
+from dataclasses import replace
+
+import pytest
+
+from fedbucket.client.studies import relay
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import LedgerError
+from fedbucket.exchange.stores import exists
+from fedbucket.exchange.triggers.events import ObjectCreated
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import Crash, CrashingStore
+from tests.support.studies.consortium import Consortium
+
+
+class WarmConsortium(Consortium):
+    def __init__(self):
+        self.log = Crash()
+        self._members = {}
+        super().__init__(["alder", "birch"], budget=100.0, watch=lambda store: CrashingStore(store, self.log))
+
+    def member(self, name):
+        return self._members.setdefault(name, super().member(name))
+
+    def finish_study(self, name, **sections):
+        self.approve(self.start(name, rounds=1, **sections))
+        self.settle()
+
+    def open_second_round(self, name):
+        """Return alder's ticket for round 1 of a new study."""
+        settings = self.start(name, rounds=3)
+        self.approve(settings)
+        self.sweep_clients()
+        ticket = keys.Ticket(settings.name, 1)
+        self.deliver_until(ticket)
+        return ObjectCreated("alder", str(ticket), "ticket")
+
+
+def list_requests(earlier_studies):
+    consortium = WarmConsortium()
+    for number in range(earlier_studies):
+        consortium.finish_study(f"private-{number}")
+        consortium.finish_study(f"open-{number}", privacy={"mechanism": "none"})
+    ticket = consortium.open_second_round("last")
+    consortium.log.calls.clear()
+    consortium.deliver(ticket)
+    return consortium.log.calls
+
+
+def test_earlier_studies_add_no_requests_to_a_round():
+    requests = list_requests(earlier_studies=2)
+    assert len(requests) == len(list_requests(earlier_studies=0))
+    assert requests.count("list ledger/") == 1
+
+
+def test_a_backup_without_another_study_is_detected():
+    consortium = WarmConsortium()
+    ticket = consortium.open_second_round("long")
+    consortium.events.clear()
+    state = consortium.states["alder"]
+    backup = contents(state)
+    other = consortium.start("other", rounds=1)
+    consortium.approve(other)
+    for name in other.roster:
+        relay.prepare_study(consortium.member(name), other.name)
+    consortium.deliver_until()
+    assert consortium.charged_rounds(other)["alder"] == [0]
+
+    for key in contents(state).keys() - backup.keys():
+        state.remove(key)
+    with pytest.raises(LedgerError, match="privacy restore"):
+        consortium.deliver(ticket)
+    assert len(consortium.ledger("alder").chain().charges) == 1
+
+
+def test_a_withdrawal_during_training_stops_the_release():
+    consortium = WarmConsortium()
+    ticket = consortium.open_second_round("long")
+    study = keys.parse(ticket.key).federation
+    member = consortium.member("alder")
+
+    def learn(assignment):
+        consortium.approvals["alder"].create(str(keys.Revocation(study)), b"{}")
+        return member.client.learn(assignment)
+
+    client = replace(member.client, learn=learn, known_entries=member.client.entries)
+    relay.handle(replace(member, client=client), ticket)
+    assert exists(consortium.states["alder"], str(keys.Attempt(study, 1, 0)))
+    assert not exists(consortium.states["alder"], str(keys.Release(study, 1)))

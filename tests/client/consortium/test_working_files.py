@@ -1,0 +1,91 @@
+"""Embeddings and checkpoints go when their study ends, or with `client prune` where a function may not delete."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from fedbucket.client.studies.deciding import record_withdrawal
+from fedbucket.consortium.member_access import erase_ended_studies, open_member, refresh_study
+from fedbucket.consortium.review import review_study
+from fedbucket.consortium.review_text import list_sections
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import StoreError
+from fedbucket.operations.retention import list_working_files
+from tests.support.studies.consortium import DAY, Consortium
+from tests.support.studies.member_folders import MemberFolders, run
+
+
+def store_working_files(state, study):
+    for key in (keys.Embeddings(study, 0), keys.ImageDigests(study, 0), keys.Checkpoint(study, 1, 0)):
+        state.create(str(key), b"derived from rows")
+
+
+def start_two(erasable=None):
+    consortium = Consortium()
+    ending, waiting = consortium.start(), consortium.start("waiting")
+    consortium.approve(ending)
+    member = consortium.member("alder")
+    for study in (ending, waiting):
+        store_working_files(member.state, study.name)
+    return consortium, replace(member, client=replace(member.client, erasable_state=erasable or member.state))
+
+
+@pytest.mark.parametrize("how", ["finished", "withdrawn", "expired"])
+def test_a_member_on_its_own_machine_deletes_those_of_an_ended_study_only(how):
+    consortium, member = start_two()
+    if how == "finished":
+        consortium.settle()
+    elif how == "withdrawn":
+        record_withdrawal(member, "grove.first", "tester")
+    else:
+        consortium.clock.advance(61 * DAY)
+    erase_ended_studies(member)
+    assert list(list_working_files(member.state, "grove")) == ["grove.waiting"]
+
+
+def test_a_denied_deletion_is_reported_and_stops_nothing(caplog):
+    def deny(key):
+        raise StoreError("denied")
+
+    consortium, member = start_two(SimpleNamespace(remove=deny))
+    consortium.settle()
+    erase_ended_studies(member)
+    assert "client prune" in caplog.text
+
+
+@pytest.mark.parametrize(("client", "named"), [("birch", "client prune"), ("alder", "deletes the training")])
+def test_the_review_says_which_applies(tmp_path, client, named):
+    grove = MemberFolders(tmp_path)
+    grove.start()
+    member = open_member(grove.file(client))
+    review = review_study(member, refresh_study(member, "grove.first"), None)
+    with_checkpoints = review.settings.model_copy(update={"table": None})
+    assert named in list_sections(replace(review, settings=with_checkpoints))["Retention"][-1]
+
+
+@pytest.mark.lengthy
+def test_client_run_deletes_them_in_the_poll_that_sees_the_end(tmp_path):
+    grove = MemberFolders(tmp_path)
+    grove.start()
+    grove.approve("alder")
+    state = grove.member("alder").state
+    store_working_files(state, "grove.first")
+    grove.step()
+    assert list_working_files(state, "grove")
+    run("stop", grove.bucket.url, "--study", "grove.first", "--yes")
+    grove.step()
+    assert not list_working_files(state, "grove")
+
+
+@pytest.mark.lengthy
+def test_prune_deletes_those_of_ended_and_abandoned_federations(tmp_path):
+    grove = MemberFolders(tmp_path)
+    grove.start("left"), grove.start("running")
+    grove.approve("birch", "left")
+    run("withdraw", grove.file("birch"), "--study", "left", "--yes")
+    state = grove.member("birch").state
+    for name in ("grove.left", "grove.running", "abandoned"):
+        store_working_files(state, name)
+    assert run("client", "prune", grove.file("birch"), "--yes").exit_code == 0
+    assert [*list_working_files(state, "grove"), *list_working_files(state, "abandoned")] == ["grove.running"]

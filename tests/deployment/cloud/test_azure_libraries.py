@@ -1,0 +1,60 @@
+"""The trimmed libraries of an Azure client still load, and read Parquet."""
+
+import subprocess
+import sys
+from pathlib import Path
+from zipfile import ZipFile
+
+import pyarrow as pa
+import pytest
+from pyarrow import parquet
+
+from fedbucket.cloud.azure_libraries import PLACE, libraries, strip_symbols
+from fedbucket.exchange.errors import SettingsError
+from tests.support.deployment.packages import RUNS, filled, packaged
+
+READ = """
+import sys, pyarrow
+from fedbucket.tables.sources import read_raw
+print(pyarrow.__file__, *[list(next(read_raw(file, ["dose"])).columns["dose"].texts()) for file in sys.argv[1:]])
+"""
+
+
+@pytest.mark.lengthy
+@pytest.mark.skipif(sys.platform != "linux", reason="Azure runs Linux libraries")
+def test_trimmed_pyarrow_reads_parquet_and_csv(tmp_path):
+    (tmp_path / "full").mkdir()
+    subprocess.run(["cp", "-rs", Path(pa.__file__).parent, tmp_path / "full"], check=True)
+    for name, file in libraries(tmp_path / "full", needs_torch=False):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_bytes(strip_symbols(name, file.read_bytes()))
+    parquet.write_table(pa.table({"dose": [1.5, 2.5]}), tmp_path / "a.parquet", compression="zstd")
+    (tmp_path / "a.csv").write_text("dose,ward\n3.5,north\n")
+    command = [sys.executable, "-B", "-c", READ, tmp_path / "a.parquet", tmp_path / "a.csv"]
+    printed = subprocess.run(command, cwd=tmp_path / PLACE, capture_output=True, text=True, check=True).stdout
+    assert printed == f"{tmp_path / PLACE / 'pyarrow/__init__.py'} ['1.5', '2.5'] ['3.5']\n"
+    full, trimmed = (sum(file.stat().st_size for file in (tmp_path / each).rglob("*.so*")) for each in ("full", PLACE))
+    assert trimmed < 0.65 * full
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Azure runs Linux libraries")
+def test_the_package_holds_pytorch_libraries_without_their_symbol_tables(tmp_path):
+    content = next(Path(pa.__file__).parent.glob("_csv.*.so")).read_bytes()
+    folder = filled(tmp_path / "libraries", *RUNS, "other/lib.so")
+    for name in ("torch/lib/libtorch_cpu.so", "other/lib.so"):
+        (folder / name).write_bytes(content)
+    assert "cannot read Parquet" in packaged(tmp_path, "--libraries", str(folder))
+    with ZipFile(tmp_path / "azure-client.zip") as package:
+        assert len(package.read(PLACE + "torch/lib/libtorch_cpu.so")) < len(content)
+        assert package.read(PLACE + "other/lib.so") == content
+    assert "Parquet" not in packaged(tmp_path, "--libraries", str(filled(folder, "pyarrow/__init__.py")))
+    with pytest.raises(SettingsError, match="damaged"):
+        strip_symbols(PLACE + "pyarrow/lib.so", content[:70])
+
+
+def test_the_parents_package_holds_its_libraries_and_their_loss_is_reported(tmp_path):
+    folder = filled(tmp_path / "libraries", "numpy/__init__.py")
+    packaged(tmp_path, "--parent-libraries", str(folder))
+    with ZipFile(tmp_path / "azure-parent.zip") as package:
+        assert PLACE + "numpy/__init__.py" in package.namelist()
+    assert "--parent-libraries" in packaged(tmp_path)

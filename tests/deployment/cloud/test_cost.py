@@ -1,0 +1,195 @@
+"""`fedbucket cost`: to the cent what a person adds up, and the requests that the handlers make."""
+
+import json
+import tomllib
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tomli_w
+
+from fedbucket.cloud.cost import ANSWER, OWN, REQUESTS, ROUND
+from fedbucket.exchange.stores import Store
+from tests.support.federations.federation import Federation
+from tests.support.federations.masked import masked_settings
+from tests.support.federations.warm import WarmFederation
+from tests.support.reports.recorded_runs import said
+from tests.support.settings import PRIVATE, federation_settings
+from tests.support.stores.watched import WatchedStore
+
+PRICES: dict[str, Any] = {
+    "date": "today",
+    "gcp": {
+        **{"write": 0.005, "read": 0.0004, "egress": 0.12, "vcpu_second": 0.000024, "gib_second": 0.0000025},
+        **{"firing": 0.5, "parent": {"gib": 1, "month": 0.6}, "client": {"gib": 4, "month": 0.9}},
+    },
+    "azure": {
+        **{"write": 0.0065, "read": 0.0005, "egress": 0.087, "vcpu_second": 0, "gib_second": 0.000026},
+        **{"firing": 1, "parent": {"gib": 2, "month": 0.65}, "client": {"gib": 4, "month": 0.7}},
+    },
+}
+KINDS = {"create": ("create", 1), "commit": ("create", 1), "list": ("list", 1), "folders": ("list", 2)}
+KINDS |= {"read": ("read", 1), "read_into": ("read", 1), "stat": ("read", 1)}
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Path:
+    """A run of one round, with a client in each cloud: a model of a gigabyte, trained for 1,000 s each."""
+    clients = [{"id": "alder", "inbox": "gs://alder"}, {"id": "birch", "inbox": "az://birch/inbox"}]
+    (tmp_path / "summary.json").write_text(json.dumps({"settings": {"client": clients}}))
+    spans = [["train", "alder", 0, 1000], ["train", "birch", 0, 1000], ["aggregate", None, 1000, 1100]]
+    line = {"cohort": ["alder", "birch"], "left_out": [], "rejected": {}, "withdrawn": [], "spans": spans}
+    moved = {"bytes": {"model_down": 2_000_000_000, "updates_up": 2_000_000_000}}
+    (tmp_path / "rounds.jsonl").write_text(json.dumps(line | moved) + "\n")
+    return tmp_path
+
+
+@pytest.fixture
+def prices(tmp_path: Path) -> Path:
+    path = tmp_path / "prices.toml"
+    path.write_text(tomli_w.dumps(PRICES))
+    return path
+
+
+def test_a_bill_is_to_the_cent_what_a_person_adds_up(run: Path, prices: Path) -> None:
+    bill: Counter[tuple[str, str]] = Counter()
+    for item in json.loads(said("cost", run, "--prices", prices, "--json"))["items"]:
+        bill[item["of"], item["payer"]] += item["dollars"]
+    # 19 writes and 36 reads; a gigabyte to Azure; 100 s of a vCPU and a GiB.
+    parent = 19 * 0.000005 + 36 * 0.0000004 + 0.12 + 100 * (0.000024 + 0.0000025)
+    # Each 4 writes and 5 reads, and 1,000 s with 4 GiB; from Azure a gigabyte.
+    alder = 4 * 0.000005 + 5 * 0.0000004 + 1000 * (0.000024 + 4 * 0.0000025)
+    birch = 4 * 0.0000065 + 5 * 0.0000005 + 1000 * 4 * 0.000026 + 0.087
+    assert bill["a round", "parent"] == pytest.approx(parent)
+    assert bill["a round", "clients"] == pytest.approx(alder + birch)
+    assert (round(parent, 2), round(alder + birch, 2)) == (0.12, 0.23)
+    # 4,464 firings, each 3 lists, 1 read and half a second; and what is paid whatever happens.
+    month = 4464 * (3 * 0.000005 + 1 * 0.0000004 + 0.5 * (0.000024 + 0.0000025)) + 0.60
+    assert bill["an idle month", "parent"] == pytest.approx(month)
+    assert round(month, 2) == 0.73
+
+
+def test_the_bill_has_its_date_and_says_what_is_not_in_it(run: Path, prices: Path) -> None:
+    words = said("cost", run, "--prices", prices)
+    assert words.startswith("US dollars, by prices of today")
+    assert "a round, parent: 0.1228" in words
+    assert "egress to azure: 1 GB" in words
+    assert "not counted: storage" in words
+
+
+def test_the_shipped_prices_are_whole() -> None:
+    shipped = tomllib.loads((Path(__file__).parents[3] / "fedbucket/cloud/prices.toml").read_text())
+    assert shipped.keys() == PRICES.keys()
+    assert all(shipped[cloud].keys() == PRICES[cloud].keys() | {"job"} for cloud in ("gcp", "azure"))
+
+
+def test_a_missing_price_and_a_run_without_counts_are_told_in_a_sentence(run: Path, prices: Path) -> None:
+    prices.write_text(prices.read_text().replace("egress = 0.12\n", ""))
+    assert "gcp.egress: is missing" in said("cost", run, "--prices", prices, status=1)
+    (run / "rounds.jsonl").write_text("")
+    assert "has no counts of its rounds" in said("cost", run, status=1)
+
+
+@pytest.mark.parametrize("count", [2, 5])
+def test_a_round_takes_the_requests_that_are_billed(count: int) -> None:
+    """Each call by a new instance, which has read nothing before: the most that a small model takes."""
+
+    def counted(rounds: int) -> tuple[Counter[str], Counter[str]]:
+        at_parent, at_clients = Counter[str](), Counter[str]()
+
+        def watch(store: Store) -> Store:
+            def note(call: str) -> int:
+                kind, number = KINDS.get(call.split()[0], ("other", 0))
+                (at_parent if store is federation.parent_bucket else at_clients)[kind] += number
+                return 0
+
+            return WatchedStore(store, note, lambda _: None)
+
+        clients = [f"client-{number}" for number in range(count)]
+        federation = Federation(federation_settings(clients, rounds=rounds, quorum=count), watch=watch)
+        federation.run()
+        return at_parent, at_clients
+
+    short, long = counted(2), counted(3)
+    for kind in ROUND:
+        assert long[0][kind] - short[0][kind] == ROUND[kind] + count * ANSWER[kind], kind
+        assert long[1][kind] - short[1][kind] == count * OWN[kind], kind
+
+
+def count_protected_round(clients, *, private, masked):
+    """Return a warm round's requests to the parent bucket and to the clients' buckets."""
+    make_settings = masked_settings if masked else federation_settings
+    sections = {"privacy": PRIVATE} if private else {}
+    names = [f"client-{number}" for number in range(clients)]
+    settings = make_settings(
+        names, quorum=clients, rounds=4, strategy={"name": "fedavg", "weights": "uniform"}, **sections
+    )
+    at_parent = Counter()
+    at_clients = Counter()
+    for (_, call), times in WarmFederation(settings).start().count_round(2).items():
+        kind, _ = KINDS[call.split()[0]]
+        is_at_parent = any(folder in call for folder in ("/public/", "/updates/", "/rounds/"))
+        (at_parent if is_at_parent else at_clients)[kind] += times
+    return at_parent, at_clients
+
+
+@pytest.mark.parametrize("clients", [3, 5])
+@pytest.mark.parametrize(("private", "masked"), [(True, False), (False, True), (True, True)])
+def test_a_protected_round_takes_the_requests_that_are_billed(clients, private, masked):
+    at_parent, at_clients = count_protected_round(clients, private=private, masked=masked)
+    billed = REQUESTS[private, masked]
+    assert at_parent == {kind: billed.round[kind] + clients * billed.answer[kind] for kind in ROUND}
+    assert at_clients == {kind: clients * billed.own[kind] for kind in ROUND}
+
+
+@pytest.mark.parametrize("section", [{"privacy": PRIVATE}, {"secure_aggregation": {"colluding": 1}}])
+def test_protection_adds_requests_to_the_bill(run, section):
+    unprotected = dollars(run)["clients", "requests"]
+    summary = json.loads((run / "summary.json").read_text())
+    summary["settings"] |= section
+    (run / "summary.json").write_text(json.dumps(summary))
+    assert dollars(run)["clients", "requests"] > unprotected
+
+
+def dollars(run: Path, *options: object) -> dict[tuple[str, str], float]:
+    items = json.loads(said("cost", run, "--json", *options))["items"]
+    return {(item["payer"], item["what"]): item["dollars"] for item in items}
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [(["cpu"], 9.29), (["gpu"], 25.96), (["cpu", "--job-every", 360], 0.77), (["cpu", "--clients", "azure"], 1.34)],
+)
+def test_an_idle_job_pays_for_every_scheduled_start(run: Path, options: list[object], expected: float) -> None:
+    """On Cloud Run: 1,488 starts of 60 s, with 4 vCPUs at 0.000018, 16 GiB at 0.000002 and a GPU at 0.0001867."""
+    (run / "summary.json").write_text(json.dumps({"settings": {"client": [{"id": "alder"}, {"id": "birch"}]}}))
+    bill = dollars(run, "--job", *options)
+    assert bill["client", "job"] == pytest.approx(expected, abs=0.01)
+    assert ("client", "timer") not in bill
+    assert bill["parent", "timer"] == dollars(run)["parent", "timer"]
+
+
+def test_training_in_a_job_is_billed_at_the_prices_of_jobs(run: Path) -> None:
+    in_gcp, in_azure = 4 * 0.000018 + 16 * 0.000002, 4 * 0.000024 + 8 * 0.000003
+    assert dollars(run, "--job", "cpu")["clients", "train"] == pytest.approx(1000 * (in_gcp + in_azure))
+
+
+def test_a_job_without_a_price_is_refused_and_not_counted_as_free(run: Path, prices: Path) -> None:
+    assert "gcp.job: is missing" in said("cost", run, "--job", "cpu", "--prices", prices, status=1)
+    assert "azure.job.gpu_second: is missing" in said("cost", run, "--job", "gpu", status=1)
+    assert "--job" in said("cost", run, "--job-every", 5, status=2)
+
+
+def test_a_job_pays_while_it_waits_for_the_next_step(run: Path) -> None:
+    """The parent aggregates for 100 s, and a poll may come 15 s later."""
+    in_gcp, in_azure = 4 * 0.000018 + 16 * 0.000002, 4 * 0.000024 + 8 * 0.000003
+    assert dollars(run, "--job", "cpu")["clients", "waiting"] == pytest.approx(115 * (in_gcp + in_azure))
+
+
+def test_the_bill_of_a_bucket_says_that_it_lacks_computing_and_waiting(run):
+    assert "computing time" not in said("cost", run, "--job", "cpu")
+    summary = json.loads((run / "summary.json").read_text())
+    (run / "summary.json").write_text(json.dumps(summary | {"source": "parent bucket"}))
+    assert "not counted: a round's computing time and the jobs' waiting" in said("cost", run, "--job", "cpu")
+    assert "computing time" in json.loads(said("cost", run, "--json"))["left_out"][0]

@@ -1,0 +1,125 @@
+"""Stores that ignore conditional writes, and the doctor's checks of a client's data and masking key."""
+
+import json
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+
+from fedbucket.client.masking.private_key import new_key
+from fedbucket.commands import main
+from fedbucket.exchange import keys
+from fedbucket.exchange.stores import open_store
+from fedbucket.exchange.weights import layout
+from tests.support.settings import PRIVATE, federation_settings
+from tests.support.stores.front import fronted
+
+FEDERATION = """name = "study"
+rounds = 1
+round = { quorum = 1, deadline = "1h" }
+train = { learning_rate = 0.1 }
+privacy = { mechanism = "none" }
+client = [{ id = "alder", examples = 10 }]
+"""
+BUDGET = '[budget]\nunit = "example"\nadjacency = "add-or-remove"\nepsilon = 4.0\ndelta = 1e-5\n'
+
+
+def fedbucket(*arguments):
+    return CliRunner().invoke(main, [str(each) for each in arguments])
+
+
+def write_client(folder, data="rows.csv", state=None, more=""):
+    path = folder / "client.toml"
+    path.write_text(f'id = "alder"\ndata = "{data}"\nstate = "{state or (folder / "state").as_uri()}"\n{more}')
+    return path
+
+
+def finding(settings, check):
+    done = fedbucket("doctor", settings, "--here", "--json")
+    (found,) = [each for each in json.loads(done.stdout) if each["check"].startswith(check)]
+    assert done.exit_code == 1 or found["sound"] is not False
+    return found
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("ignored_on", [(), ("PUT", "POST"), ("POST",)], ids=["never", "always", "multipart"])
+def test_start_privacy_open_and_doctor_refuse_a_store_that_overwrites(ignored_on, tmp_path):
+    def drop_condition(request):
+        if request.method in ignored_on:
+            request.headers.pop("if-none-match", None)
+
+    (tmp_path / "federation.toml").write_text(FEDERATION)
+    (tmp_path / "init.safetensors").write_bytes(layout.dump({"w": np.zeros(2, np.float32)}, {}))
+    with fronted("s3") as front:
+        front.rule = drop_condition
+        client = write_client(tmp_path, state=f"{front.url}/state", more=BUDGET)
+        start = ("start", tmp_path / "federation.toml", "--parent", front.url, "--init", tmp_path / "init.safetensors")
+        for done in (fedbucket(*start), fedbucket("privacy", "open", client)):
+            assert (done.exit_code, "If-None-Match" in done.stderr) == ((1, True) if ignored_on else (0, False))
+        left = [info.key for info in open_store(front.url).list("")]
+        assert (left == []) == bool(ignored_on)
+        assert not any("probe-" in key for key in left)
+        assert finding(client, "conditional writes")["sound"] is (not ignored_on)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("cloud", ["gcs", "azure"])
+def test_the_other_clouds_pass_the_probe(cloud):
+    with fronted(cloud) as front:
+        assert open_store(front.url).refuses_overwrite(keys.probe("", "test"))
+
+
+@pytest.mark.parametrize(
+    ("data", "sound"),
+    [("rows.csv", True), ("folder", True), ("missing.csv", False), ("empty.csv", False), ("ward 7", None)],
+)
+def test_the_doctor_reads_local_training_data_relative_to_the_settings(data, sound, tmp_path):
+    (tmp_path / "folder").mkdir()
+    for name, text in {"rows.csv": "secret\n", "folder/a.png": "x", "empty.csv": ""}.items():
+        (tmp_path / name).write_text(text)
+    found = finding(write_client(tmp_path, data), "training data")
+    assert found["sound"] is sound
+    assert "secret" not in str(found)
+
+
+def test_the_doctor_reads_training_data_in_a_bucket(tmp_path):
+    with fronted("s3") as front:
+        open_store(front.url).create("2024/rows.csv", b"age\n")
+        for name, sound in {"2024/rows.csv": True, "2024": True, "2024/": True, "2025/rows.csv": False}.items():
+            assert finding(write_client(tmp_path, f"{front.url}/{name}"), "training data")["sound"] is sound
+        front.rule = lambda request: (403, "AccessDenied") if "range" in request.headers else None
+        assert finding(write_client(tmp_path, f"{front.url}/2024/rows.csv"), "training data")["sound"] is False
+
+
+@pytest.mark.parametrize(
+    ("key", "started", "sound"),
+    [
+        ("alder.key", True, True),
+        ("env:OWN_KEY", True, True),
+        ("birch.key", True, False),
+        ("missing.key", True, False),
+        (None, True, False),
+        ("alder.key", False, None),
+        ("missing.key", False, False),
+    ],
+)
+def test_the_doctor_compares_the_masking_key_with_the_roster(key, started, sound, tmp_path, monkeypatch):
+    pairs = {name: new_key() for name in ("alder", "birch", "cedar")}
+    for name, (private, _) in pairs.items():
+        (tmp_path / f"{name}.key").write_text(private)
+    monkeypatch.setenv("OWN_KEY", pairs["alder"][0])
+    roster = [{"id": name, "examples": 10, "key": public} for name, (_, public) in pairs.items()]
+    settings = federation_settings(
+        quorum=3,
+        client=roster,
+        strategy={"name": "fedavg", "weights": "uniform"},
+        privacy=PRIVATE,
+        secure_aggregation={},
+    )
+    parent = (tmp_path / "parent").as_uri()
+    if started:
+        open_store(parent).create(str(keys.Settings("orchard")), settings.to_bytes())
+    agreement = f'[[agreement]]\nfederation = "orchard"\ntask = "task.py"\nparent = "{parent}"\n'
+    found = finding(write_client(tmp_path, more=agreement + (f'key = "{key}"' if key else "")), "masking key")
+    assert found["sound"] is sound
+    assert not any(private.split(":")[1].strip() in str(found) for private, _ in pairs.values())

@@ -1,0 +1,197 @@
+"""`fedbucket.connect` against a parent in a folder."""
+
+import math
+from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from scipy.optimize import brentq
+from scipy.stats import norm
+
+import fedbucket
+from fedbucket.client import rounds
+from fedbucket.connection.selection import Participant
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import (
+    ConsentRefused,
+    DifferentContent,
+    InvalidTensorFile,
+    RunStopped,
+    SettingsError,
+    TaskError,
+)
+from fedbucket.exchange.weights import layout
+from tests.support.federations.connected import EXAMPLES, INITIAL, Federation, must, poll, shifted
+
+NOISED = ("--epsilon", 8, "--no-secure-aggregation")
+WIDE = {"w": np.zeros(20_000, np.float32)}
+
+
+@pytest.mark.parametrize("options", [(), ("--secure-aggregation",)])
+def test_without_noise_the_model_is_numpys_weighted_mean(tmp_path, generator, options):
+    federation = Federation(tmp_path, *options)
+    trained = {client: INITIAL | {"w": generator.normal(size=(2, 3)).astype("f4")} for client in EXAMPLES}
+    for _ in range(2):
+        federation.finish_round(lambda client, _: trained[client])
+    connection = federation.connect()
+    assert list(connection.rounds(timeout=0)) == []
+    expected = np.average([each["w"] for each in trained.values()], axis=0, weights=list(EXAMPLES.values()))
+    np.testing.assert_allclose(connection.final_model().weights["w"], expected, atol=1e-6)
+    assert ("masked" in layout.load(federation.upload())) == bool(options)
+    assert "2 rounds, 0 bad" in must("verify", federation.bucket.url)
+
+
+@pytest.mark.parametrize(("options", "noises"), [(NOISED, 3), (("--epsilon", 8), 3 / 2)])
+def test_the_average_has_the_noise_of_the_analytic_gaussian_mechanism(tmp_path, options, noises):
+    mu = brentq(lambda mu: norm.cdf(mu / 2 - 8 / mu) - math.exp(8) * norm.cdf(-mu / 2 - 8 / mu) - 1e-5, 0.1, 10)
+    sd = 2 * math.sqrt(2) / mu  # replacing a site moves its update by two clip norms, in each of two rounds
+    federation = Federation(tmp_path, *options, initial=WIDE)
+    federation.finish_round(lambda _, weights: weights)
+    assert federation.model(1)["w"].std() == pytest.approx(sd * math.sqrt(noises) / 3, rel=0.03)
+
+
+@pytest.mark.parametrize("start", [np.float32(0), np.float16(1), np.float64(-5)], ids=repr)
+@pytest.mark.parametrize(("value", "length"), [(1e4, 1), (np.nan, 0), (-np.inf, 0)])
+def test_under_privacy_any_values_are_clipped_charged_and_uploaded(tmp_path, monkeypatch, start, value, length):
+    monkeypatch.setattr("fedbucket.deployment.client_side.system_normals", np.zeros)
+    federation = Federation(tmp_path, *NOISED, initial={"w": np.full(4, start)})
+    assert poll(federation.connect()).submit({"w": np.array([value, 9, 9, 9])})
+    assert np.linalg.norm(layout.load(federation.upload())["w"] - start) == pytest.approx(length, abs=2e-3)
+    assert federation.count_charges() == 1
+
+
+def test_under_privacy_a_value_beyond_the_parents_dtype_is_no_error(tmp_path):
+    federation = Federation(tmp_path, "--epsilon", 8, initial={"w": np.zeros(2, np.float16)})
+    assert poll(federation.connect()).submit({"w": np.array([1e300, 0])})
+
+
+@pytest.mark.parametrize(
+    ("weights", "message"),
+    [
+        (INITIAL | {"w": np.full((2, 3), np.nan)}, "NaN or infinity in 'w'"),
+        (INITIAL | {"w": np.zeros((3, 2))}, r"\(3, 2\), expected \(2, 3\)"),
+        (INITIAL | {"loss": 0.3}, "'loss' is not"),
+        ({"w": INITIAL["w"]}, "'scale' is missing"),
+        ({f"module.{name}": array for name, array in INITIAL.items()}, "DistributedDataParallel"),
+        (INITIAL | {"w": torch.zeros(2, 3).to_sparse()}, "dense"),
+        (list(INITIAL.values()), "got list"),
+    ],
+)
+def test_unfit_weights_are_refused_and_others_can_follow(tmp_path, weights, message):
+    federation = Federation(tmp_path)
+    with pytest.raises(TaskError, match=message):
+        poll(federation.connect()).submit(weights)
+    assert federation.uploads() == []
+    assert poll(federation.connect()).submit(shifted(INITIAL, 1))
+
+
+def test_a_state_dict_leaves_without_its_counters_and_extra_state(tmp_path):
+    model = torch.nn.BatchNorm1d(2)
+    federation = Federation(tmp_path, initial={name: each.numpy() for name, each in model.state_dict().items()})
+    round_ = poll(federation.connect())
+    model.load_state_dict(round_.state_dict())
+    model(torch.full((4, 2), 5.0))
+    round_.submit(model.bfloat16().state_dict(keep_vars=True) | {"_extra_state": {"rows": 4}})
+    uploaded = layout.load(federation.upload())
+    assert uploaded.keys() == {"weight", "bias", "running_mean", "running_var"}
+    assert uploaded["running_mean"].tolist() == [0.5, 0.5]
+
+
+def test_a_second_submission_makes_no_second_release_or_charge(tmp_path, caplog):
+    federation = Federation(tmp_path, *NOISED)
+    first, restarted = poll(federation.connect()), poll(federation.connect())
+    first.submit(shifted(INITIAL, 1))
+    uploaded = federation.upload()
+    assert restarted.submit(shifted(INITIAL, -1)) is False
+    assert "not used" in caplog.text
+    assert federation.upload() == uploaded
+    assert federation.count_charges() == 1
+
+
+def test_a_restart_uploads_the_stored_release_instead_of_training(tmp_path):
+    federation = Federation(tmp_path, *NOISED)
+    poll(federation.connect()).submit(shifted(INITIAL, 1))
+    uploaded = federation.upload()
+    federation.bucket.remove(*federation.uploads())  # as if the script had died before its upload
+    assert poll(federation.connect()) is None
+    assert federation.upload() == uploaded
+    assert federation.count_charges() == 1
+
+
+def test_a_round_that_has_closed_refuses_weights_without_a_charge(tmp_path):
+    federation = Federation(tmp_path, *NOISED)
+    round_ = poll(federation.connect())
+    must("stop", federation.bucket.url, "--yes")
+    with pytest.raises(fedbucket.RoundClosed):
+        round_.submit(shifted(INITIAL, 1))
+    assert federation.count_charges() == 0
+    with pytest.raises(RunStopped):
+        poll(federation.connect())
+
+
+def test_a_model_that_the_parent_has_replaced_is_refused(tmp_path):
+    federation, key = Federation(tmp_path, *NOISED), str(keys.Model("loop", 0))
+    round_ = poll(federation.connect())
+    federation.bucket.remove(key)
+    federation.bucket.create(key, layout.dump(shifted(INITIAL, np.nan), {}))
+    with pytest.raises(DifferentContent):
+        round_.submit(shifted(INITIAL, 1))
+    with pytest.raises(InvalidTensorFile, match="not finite"):
+        poll(federation.connect())
+    assert federation.count_charges() == 0
+
+
+def test_a_budget_that_was_lowered_skips_the_round_before_any_training(tmp_path, caplog):
+    federation = Federation(tmp_path, *NOISED)
+    connection = federation.connect()
+    federation.file().write_text(federation.file().read_text().replace("\nepsilon = 8.0", "\nepsilon = 1.0"))
+    assert poll(connection) is None
+    assert "skips round 1/2" in caplog.text
+    assert federation.uploads() == ["loop/updates/north/000000.withdrawn.json"]
+
+
+def test_client_run_and_the_functions_never_train_such_a_study(tmp_path):
+    federation = Federation(tmp_path, *NOISED)
+    must("client", "run", federation.file(), "--once")
+    assert rounds.train(replace(Participant(federation.file()).client, learn=pytest.fail), "loop", 0) is None
+    assert federation.uploads() == []
+    assert federation.count_charges() == 0
+
+
+def test_a_study_with_another_trainer_takes_no_weights(tmp_path):
+    federation, key = Federation(tmp_path), str(keys.Settings("loop"))
+    other = federation.settings.model_copy(update={"trainer": None})
+    federation.bucket.remove(key)
+    federation.bucket.create(key, other.to_bytes())
+    federation.file().write_text(federation.file().read_text().replace(federation.settings.sha256, other.sha256))
+    with pytest.raises(ConsentRefused, match="client run"):
+        federation.connect()
+    submitting = replace(Participant(federation.file()).client, learn=pytest.fail, has_external_weights=True)
+    assert rounds.train(submitting, "loop", 0) is None
+
+
+def test_settings_that_are_not_the_pinned_ones_give_no_round(tmp_path):
+    federation = Federation(tmp_path)
+    federation.file().write_text(federation.file().read_text().replace(federation.settings.sha256, "0" * 64))
+    with pytest.raises(ConsentRefused, match="pinned"):
+        poll(federation.connect())
+    with pytest.raises(SettingsError, match="'other'"):
+        fedbucket.connect(federation.file(), "other")
+
+
+@pytest.mark.lengthy
+def test_a_script_that_leaves_its_loop_still_helps_to_unmask(tmp_path):
+    federation = Federation(tmp_path, "--secure-aggregation")
+
+    def submit_once(client):
+        with federation.connect(client) as connection:
+            poll(connection).submit(shifted(INITIAL, 2))
+
+    with ThreadPoolExecutor() as pool:
+        scripts = [pool.submit(submit_once, client) for client in EXAMPLES]
+        while wait(scripts, timeout=0.1).not_done:
+            federation.sweep()
+    federation.sweep()
+    assert federation.model(1)["scale"] == 3

@@ -1,0 +1,51 @@
+"""The example scripts for JAX, Keras and LoRA learn. One site and fewer rounds keep the tests short."""
+
+import subprocess
+import sys
+import time
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
+
+import pytest
+import tomli_w
+
+from tests.support.checkout import ROOT
+from tests.support.federations.connected import Federation
+from tests.support.patience import PATIENCE
+
+
+def keep_one_site(text):
+    settings = tomllib.loads(text)
+    if "rounds" not in settings:
+        return text.replace("\nkey =", "\n# key =")
+    del settings["secure_aggregation"]
+    north = {"id": "north", "examples": settings["client"][0]["examples"]}
+    settings["round"]["quorum"] = 1
+    return tomli_w.dumps(settings | {"rounds": 12, "client": [north]})
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    ("script", "library", "least_accuracy"),
+    [("jax_digits", "jax", 0.5), ("keras_digits", "keras", 0.5), ("lora_messages", "peft", 0.75)],
+)
+def test_example_learns(tmp_path, monkeypatch, script, library, least_accuracy):
+    if find_spec(library) is None:
+        pytest.skip(f"{library} is not installed")
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    monkeypatch.setenv("JAX_PLATFORMS", "cpu")
+    command = [sys.executable, ROOT / "examples/own_loop" / f"{script}.py"]
+    subprocess.run([*command, "new"], cwd=tmp_path, check=True)
+    next(tmp_path.glob("*/federation.toml")).parent.rename(tmp_path / "loop")
+    assert (tmp_path / "loop/initial.safetensors").stat().st_size < 20_000
+    federation = Federation(tmp_path, edit=keep_one_site)
+    with ThreadPoolExecutor() as pool:
+        site = pool.submit(
+            subprocess.run, [*command, federation.file()], capture_output=True, text=True, timeout=PATIENCE
+        )
+        while not site.done():
+            federation.sweep()
+            time.sleep(0.2)
+    assert site.result().returncode == 0, site.result().stderr
+    assert float(site.result().stdout.split()[-1]) > least_accuracy

@@ -1,0 +1,58 @@
+"""Commands that serve every kind of study also serve one of scripts."""
+
+import numpy as np
+import pytest
+
+import fedbucket
+from fedbucket.exchange.errors import SettingsError
+from tests.support.federations.connected import Federation, create, must, shifted
+from tests.support.studies.member_folders import read_json, run
+
+
+@pytest.mark.lengthy
+def test_audit_runs_whatever_tensors_the_study_names(tmp_path):
+    initial = dict.fromkeys(["first", "second", "fixed"], np.zeros(3, np.float32))
+    create(tmp_path, "--epsilon", 4, "--no-secure-aggregation", "--untrained", "fixed", initial=initial)
+    file = tmp_path / "loop/federation.toml"
+    file.write_text(file.read_text().replace("\nuntrained =", '\ntied = [["first", "second"]]\nuntrained ='))
+    audit = read_json("privacy", "audit", file, "--trials", 100)
+    assert audit["epsilon_audited"] <= audit["epsilon_claimed"]
+
+
+@pytest.mark.lengthy
+def test_audit_of_sampled_rounds_says_what_it_did_not_test(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedbucket.audit.one_round._PROBES", 1)
+    monkeypatch.setattr("fedbucket.audit.one_round._TRAININGS", 10)
+    create(tmp_path, "--epsilon", 4, "--protect", "example", "--sampling-probability", 0.25)
+    output = must("privacy", "audit", tmp_path / "loop/federation.toml", "--trials", 100)
+    assert "sharing it among the sites was not tested" in output
+
+
+def test_invitation_without_a_schema_asks_for_the_examples(tmp_path):
+    create(tmp_path)
+    options = ("--parent", (tmp_path / "bucket").as_uri(), "--name", "wages", "--out", tmp_path / "invitation.json")
+    assert "--examples N" in must("invite", tmp_path / "loop/federation.toml", *options)
+
+
+def test_check_refuses_once_and_blames_no_site(tmp_path):
+    create(tmp_path)
+    result = run("check", tmp_path / "loop/federation.toml")
+    assert result.exit_code != 0
+    assert result.output.count("emulate") == 1
+    assert "north" not in result.output
+
+
+def test_connect_recognises_the_file_of_the_study(tmp_path):
+    create(tmp_path)
+    with pytest.raises(SettingsError, match="one site's settings"):
+        fedbucket.connect(tmp_path / "loop/federation.toml")
+
+
+@pytest.mark.parametrize("options", [[], ["--share-metrics"]])
+def test_methods_name_the_open_metrics(tmp_path, options):
+    federation = Federation(tmp_path, "--epsilon", 4, "--rounds", 1, *options)
+    federation.answer_round(lambda client, round_: round_.submit(shifted(round_.weights, 1), metrics={"accuracy": 1}))
+    must("report", federation.bucket.url, "--out", tmp_path / "report.html")
+    report = (tmp_path / "report.html").read_text()
+    assert ("metrics of each round without noise, outside" in report) == bool(options)
+    assert ("only model updates" in report) != bool(options)

@@ -1,0 +1,156 @@
+"""Rounds on a secret Poisson sample: their step, their noise, and their accounting beside dp-accounting."""
+
+import json
+import math
+import re
+
+import numpy as np
+import pytest
+
+from fedbucket.client import consent
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.exchange.errors import ConsentRefused, LedgerError, SettingsError
+from fedbucket.exchange.masking.numbers import largest_sum
+from fedbucket.exchange.promise import epsilon_if_masks_fail
+from fedbucket.exchange.settings import read_client, read_federation
+from fedbucket.exchange.weights import layout
+from tests.support.federations.connected import EXAMPLES, create, must, poll
+from tests.support.federations.private import oracle_epsilon
+from tests.support.neural.linear import CALLS, PROTECTED, ZEROS, answer, compute_step, draw_rows, start
+from tests.support.studies.member_folders import read_json
+
+pytestmark = pytest.mark.lengthy
+SAMPLED = ("--sampling-probability", 0.25)
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_step_sums_a_fresh_sample_over_its_expected_size(tmp_path, call):
+    federation = start(tmp_path, *SAMPLED, initial={"weight": np.zeros((1, 300), np.float32)})
+    rows = np.eye(300, dtype=np.float32), np.full((300, 1), 5, np.float32)  # each example moves its own weight
+    steps = np.stack([compute_step(federation, call, rows) for _ in range(6)])
+    is_sampled = steps != 0
+    np.testing.assert_allclose(steps[is_sampled], 1 / (0.25 * 300), rtol=1e-2)
+    assert is_sampled.mean() == pytest.approx(0.25, abs=0.04)
+    assert is_sampled.any(axis=0).mean() == pytest.approx(1 - 0.75**6, abs=0.09)
+    assert len(set(is_sampled.sum(axis=1))) > 1
+
+
+def test_warning_counts_unusable_examples_out_of_the_sample(tmp_path, caplog):
+    inputs, targets = draw_rows(300)
+    inputs[100:] = np.nan
+    compute_step(start(tmp_path, *SAMPLED), "train", (inputs, targets))
+    sampled = re.findall(r"of (\d+) examples count as 0", caplog.text)[-1]
+    assert int(sampled) == pytest.approx(75, abs=40)
+
+
+def test_masked_total_has_the_calibrated_noise(tmp_path):
+    def use_fedavg(text):
+        return re.sub(r"\[strategy\].*\n(.+\n)+", "", text)
+
+    federation = start(tmp_path, *SAMPLED, initial={"weight": np.zeros((1, 10_000), np.float32)}, edit=use_fedavg)
+    rows = np.zeros((10, 10_000), np.float32), np.zeros((10, 1), np.float32)
+    federation.answer_round(lambda client, round_: answer(round_, "submit_gradients", rows))
+    three_halves = math.sqrt(3 / 2)  # any two of the three sites add all of the noise
+    expected = federation.settings.privacy.noise_multiplier * three_halves / (0.25 * 600)
+    assert federation.model(1)["weight"].std() == pytest.approx(expected, rel=0.03)
+    assert largest_sum(federation.settings, list(EXAMPLES.values()), 1) > 600 / 0.25
+
+
+def test_ledger_has_both_epsilons_in_the_released_format(tmp_path):
+    federation = start(tmp_path, *SAMPLED)
+    for _ in range(2):
+        federation.answer_round(lambda client, round_: answer(round_, "submit_gradients", draw_rows(100)))
+    multiplier = federation.settings.privacy.noise_multiplier
+    ledger = read_json("privacy", "ledger", federation.file())
+    assert ledger["epsilon_spent"] == pytest.approx(oracle_epsilon([], [(0.25, multiplier, 2)]), rel=1e-3)
+    assert 3.98 < ledger["epsilon_spent"] <= 4
+    unmasked = oracle_epsilon([], [(0.25, multiplier / math.sqrt(2), 2)])
+    assert ledger["epsilon_spent_if_masks_fail"] == pytest.approx(unmasked, rel=1e-3)
+    (event,) = json.loads((tmp_path / "north/ledger/data/000001.json").read_text())["events"]
+    assert event == {"kind": "sampled-steps", "sampling_probability": 0.25, "noise_multiplier": multiplier, "steps": 1}
+
+    next(tmp_path.glob("north/ledger/data.notes/*.shared-noise.json")).unlink()
+    with pytest.raises(LedgerError, match="shared-noise"):
+        Ledger(federation.connect().state, "data").chain()
+
+
+def test_retry_uploads_the_first_release(tmp_path):
+    federation = start(tmp_path, *SAMPLED)
+    round_ = poll(federation.connect())
+    answer(round_, "train", draw_rows(300))
+    first = federation.upload()
+    (tmp_path / "bucket" / federation.uploads()[0]).unlink()
+    assert answer(round_, "train", draw_rows(300)) is False
+    assert federation.upload() == first
+    assert federation.count_charges() == 1
+
+
+def test_upload_does_not_show_the_size_of_the_sample(tmp_path):
+    statements = []
+    for count in (1, 300):
+        (tmp_path / str(count)).mkdir()
+        federation = start(tmp_path / str(count), *SAMPLED)
+        answer(poll(federation.connect()), "submit_gradients", draw_rows(count))
+        upload = federation.upload()
+        statements.append((len(upload), layout.layout_of(upload).metadata["privacy"]))
+    assert statements[0] == statements[1]
+
+
+@pytest.mark.parametrize(
+    "claim", [{"noise_multiplier": 0.5}, {"epsilon_if_masks_fail": 6.0}, {"sampling_probability": 0.3}]
+)
+def test_client_refuses_an_understated_epsilon(tmp_path, claim):
+    federation = start(tmp_path, *SAMPLED)
+    false = federation.settings.model_copy(update={"privacy": federation.settings.privacy.model_copy(update=claim)})
+    federation.file().write_text(federation.file().read_text().replace(federation.settings.sha256, false.sha256))
+    with pytest.raises(ConsentRefused, match="gives ε = "):
+        consent.check(read_client(federation.file()), "loop", false)
+
+
+def test_no_closed_form_is_offered(tmp_path):
+    privacy = start(tmp_path, *SAMPLED).settings.privacy
+    assert [privacy.epsilon_at(1e-7), privacy.epsilon_after(0.5), privacy.epsilon_together(2)] == [None] * 3
+
+
+def propose(folder, sites, examples, *options):
+    np.savez(folder / "initial.npz", **ZEROS)
+    clients = [f"--client=site-{number}={examples}" for number in range(sites)]
+    must("new", folder / "loop", "--weights", folder / "initial.npz", *PROTECTED, *clients, *options)
+    return read_federation(folder / "loop/federation.toml")
+
+
+@pytest.mark.parametrize(("sites", "share", "expected"), [(3, 0.1, 7.3), (10, 1, 15), (10, 0.2, 22), (20, 0.1, 92)])
+def test_epsilon_if_masks_fail(tmp_path, sites, share, expected):
+    settings = propose(tmp_path, sites, 5000, "--sampling-probability", share)
+    assert epsilon_if_masks_fail(settings) == pytest.approx(expected, rel=0.03)
+
+
+@pytest.mark.parametrize(("sites", "examples", "share"), [(3, 3000, 1), (2, 5000, 0.1), (3, 4000, 0.1), (20, 500, 0.3)])
+def test_proposed_share(tmp_path, sites, examples, share):
+    assert propose(tmp_path, sites, examples).privacy.round_share == share
+
+
+@pytest.mark.parametrize(("old", "new"), [("rounds = 2", "rounds = 4"), ("epsilon = 4.0", "epsilon = 8.0")])
+def test_edited_file_must_be_calibrated_again(tmp_path, old, new):
+    create(tmp_path, *PROTECTED, *SAMPLED)
+    file = tmp_path / "loop/federation.toml"
+    before = read_federation(file).privacy.noise_multiplier
+    file.write_text(file.read_text().replace(old, new))
+    with pytest.raises(SettingsError, match="computed again"):
+        read_federation(file)
+    file.write_text(re.sub(r"(?m)^(noise_multiplier|epsilon_if_masks_fail) = .*", "", file.read_text()))
+    assert read_federation(file).privacy.noise_multiplier != before
+
+
+def test_only_add_or_remove_is_sampled(tmp_path):
+    create(tmp_path, *PROTECTED, *SAMPLED)
+    with pytest.raises(SettingsError, match="add-or-remove"):
+        read_federation(tmp_path / "loop/federation.toml", {"privacy.adjacency": "replace-one"})
+
+
+def test_task_runs_with_other_rounds(tmp_path):
+    must("new", tmp_path / "task", "--epsilon", 4, *SAMPLED)
+    file = tmp_path / "task/federation.toml"
+    summary = read_json("run", file, "--rounds", 20, "--simulate", "--no-baselines", "--out", tmp_path / "run")
+    assert summary["metrics"]["federated"]["accuracy"] > 0.75
+    assert "secret Poisson sample" in (tmp_path / "run/report.html").read_text()

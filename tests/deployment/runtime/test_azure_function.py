@@ -1,0 +1,68 @@
+"""How a client's functions in Azure take a pause: the host gives a message up that has failed five times."""
+
+import json
+import shutil
+from pathlib import Path
+from queue import Queue
+
+import pytest
+
+from emulation import DeliveryAttempt, Router, StorageQueue, azure_function
+from fedbucket.emulators.events.calls import Caller, Request
+from tests.support.patience import PATIENCE
+
+ROOT = Path(__file__).parents[3]
+PAUSES = 7  # more than host.json's maxDequeueCount
+SETTINGS = {"FEDBUCKET_QUEUE": "objects", "FEDBUCKET_TIMER": "0 */5 * * * *", "PYTHON_SCRIPT_FILE_NAME": "paused.py"}
+
+# The functions as they are deployed, with a training that pauses as often as it is told to.
+PAUSED = f"""
+import function_app
+from fedbucket.exchange.errors import TrainingPaused
+from fedbucket.exchange.triggers.dispatch import Side
+from function_app import app
+
+calls = []
+
+def train(event):
+    calls.append(event)
+    if len(calls) <= {PAUSES}:
+        raise TrainingPaused("saved after 1350 s")
+
+def sweep(firing):
+    raise ExceptionGroup("sweep", [TrainingPaused("saved after 1350 s")])
+
+function_app.side = lambda: Side("alder", "az://readmissionparent/parent", train, sweep)
+"""
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    shutil.copytree(ROOT / "azure_function/client", tmp_path / "function")
+    (tmp_path / "function/paused.py").write_text(PAUSED)
+    return tmp_path / "function"
+
+
+def test_a_training_of_many_pauses_is_gone_on_with_and_never_given_up(folder: Path, tmp_path: Path):
+    (event,) = json.loads((ROOT / "tests/protocol/triggers/payloads/event_grid.json").read_text())
+    event["subject"] = "/blobServices/default/containers/parent/blobs/readmission/inbox/000007.json"
+    told: Queue[DeliveryAttempt] = Queue()
+    with azure_function(folder, SETTINGS, log := tmp_path / "log") as host, Router(tell=told.put) as router:
+        router.subscribe(StorageQueue("readmissionparent/parent", host, "objects"))
+        router.blob(event)
+        attempts = [told.get(timeout=PATIENCE) for _ in range(PAUSES + 1)]
+    assert [(each.status, each.number, each.outcome) for each in attempts] == [
+        *[(201, 1, "again")] * PAUSES,
+        (200, 1, "done"),
+    ]
+    lines = [json.loads(line) for line in log.read_text().splitlines()]
+    ends = [(line["severity"], line["outcome"]) for line in lines if "outcome" in line]
+    assert ends == [("INFO", "paused")] * PAUSES + [("INFO", "done")]
+
+
+def test_a_sweep_that_pauses_is_no_failure(folder: Path, tmp_path: Path):
+    with azure_function(folder, SETTINGS, log := tmp_path / "log") as host:
+        request = Request("/admin/functions/on_timer", {"Content-Type": "application/json"}, {}, timeout=60)
+        assert Caller().post(host, request) == (202, None)
+    assert '"outcome": "paused"' in log.read_text()
+    assert '"severity": "ERROR"' not in log.read_text()

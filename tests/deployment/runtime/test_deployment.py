@@ -1,0 +1,118 @@
+"""From client.toml to a client: what it takes, what it refuses, and what is not loaded before it is needed."""
+
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from fedbucket.client import rounds
+from fedbucket.client.device import check_device
+from fedbucket.deployment.client_side import deployed, side
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.settings import ClientSettings
+from fedbucket.exchange.triggers.events import ObjectCreated
+from tests.support.neural.task_file import write_data, write_task
+from tests.support.settings import client_settings, federation_settings
+
+SETTINGS = federation_settings(["alder"], quorum=1)
+
+NOTHING_TO_DO = """
+import sys
+from pathlib import Path
+from fedbucket.client import rounds
+from fedbucket.deployment.client_side import deployed
+from fedbucket.exchange.settings import read_client
+
+client = deployed(read_client(Path(sys.argv[1])), Path(), Path(), sys.argv[1])
+rounds.sweep(client)
+print("torch" in sys.modules)
+"""
+
+
+def own(folder: Path, **changed: object) -> ClientSettings:
+    settings = client_settings("alder", SETTINGS, parent=(folder / "parent").as_uri())
+    return settings.model_copy(update={"state": (folder / "state").as_uri(), **changed})
+
+
+def test_a_client_that_finds_nothing_to_do_never_loads_torch(tmp_path: Path):
+    (tmp_path / "client.toml").write_text(
+        f'id = "alder"\ndata = "own.npz"\nstate = "{(tmp_path / "state").as_uri()}"\n'
+        f'[[agreement]]\nfederation = "orchard"\ntask = "task.py"\nparent = "{(tmp_path / "parent").as_uri()}"\n'
+    )
+    command = [sys.executable, "-c", NOTHING_TO_DO, str(tmp_path / "client.toml")]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.stdout == "False\n", done.stderr
+
+
+def test_a_deployed_client_trains_also_with_a_task_that_was_mended_meanwhile(tmp_path: Path):
+    from fedbucket.aggregator.rounds import start
+    from fedbucket.exchange import keys
+    from fedbucket.exchange.stores import exists, open_store
+    from fedbucket.learners.neural.local_training import initial_model
+    from tests.support.neural.task_file import task
+
+    write_data(tmp_path / "own.npz")
+    parent = open_store((tmp_path / "parent").as_uri())
+    start(parent, SETTINGS, initial_model(task(tmp_path), SETTINGS))
+    write_task(tmp_path, "def loss(output, target): raise ValueError('broken')")
+    client = replace(deployed(own(tmp_path, data="own.npz"), tmp_path, tmp_path / "cache", "own.toml"), time_limit=0)
+    with pytest.raises(ExceptionGroup) as failed:
+        rounds.sweep(client)
+    assert "ValueError: broken" in str(failed.value.exceptions)
+    write_task(tmp_path)
+    rounds.sweep(client)
+    assert exists(parent, str(keys.Answer("orchard", "alder", 0)))
+
+
+def test_without_private_state_nothing_is_deployed(tmp_path: Path):
+    with pytest.raises(SettingsError, match=r"own\.toml: 1 mistake\n  state: is missing: a bucket"):
+        deployed(own(tmp_path, state=None), tmp_path, tmp_path, "own.toml")
+
+
+def test_an_agreement_without_a_parent_is_named(tmp_path: Path):
+    client = deployed(own(tmp_path), tmp_path, tmp_path, "own.toml")
+    agreement = client.settings.agreement[0].model_copy(update={"parent": None})
+    with pytest.raises(SettingsError, match="agreement on orchard: parent: is missing"):
+        client.open_parent(agreement)
+
+
+def test_a_function_stops_in_time_and_a_machine_does_not(tmp_path: Path):
+    paces = [deployed(own(tmp_path), tmp_path, tmp_path, "own.toml", is_function=each).pace for each in (True, False)]
+    assert [(pace.save_every, pace.stop_after) for pace in paces] == [(135, 405), (135, float("inf"))]
+
+
+def test_the_timers_function_may_have_more_time_and_shows_as_often_that_it_is_alive(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    paces = []
+    monkeypatch.setattr(rounds, "handle", lambda client, _: paces.append(client.pace))
+    monkeypatch.setattr(rounds, "sweep", lambda client, _: paces.append(client.pace))
+    toml = f'id = "alder"\ndata = "own.npz"\nstate = "{tmp_path.as_uri()}"\ntime_limit = "9m"\n'
+    for more in ("", 'timer_limit = "1800s"\n'):
+        functions = side({"FEDBUCKET_CLIENT": toml + more}, tmp_path, tmp_path)
+        functions.handle(ObjectCreated("inbox", "a key", "an event"))
+        functions.sweep("a firing")
+    assert [(pace.save_every, pace.stop_after) for pace in paces] == [(135, 405), (135, 405), (135, 405), (135, 1350)]
+
+
+@pytest.mark.parametrize("device", ["gpu", "cuda:", "cuda:x", "CPU", "", "mps:0", "cuda:0 "])
+def test_a_device_that_there_is_not_is_refused_by_name(device: str):
+    with pytest.raises(SettingsError, match=rf'device: expected "cpu", .*got "{device}"'):
+        check_device(device, "own.toml")
+
+
+def test_a_device_that_torch_lacks_here_is_refused_with_the_fix():
+    check_device("cpu", "own.toml")
+    if not torch.cuda.is_available():
+        with pytest.raises(
+            SettingsError, match=r'device: "cuda": torch .* finds 0 CUDA devices here; check the driver'
+        ):
+            check_device("cuda", "own.toml")
+    with pytest.raises(SettingsError, match='device: "cuda:999"'):
+        check_device("cuda:999", "own.toml")
+    if not torch.backends.mps.is_available():
+        with pytest.raises(SettingsError, match=r'device: "mps": torch .* finds no Apple GPU here'):
+            check_device("mps", "own.toml")

@@ -1,0 +1,43 @@
+"""How a client's functions in Google Cloud answer: Pub/Sub delivers an event again after any status but a success."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+PUSH = json.loads((Path(__file__).parents[2] / "protocol/triggers/payloads/gcs_notification.json").read_bytes())["body"]
+PUSH["message"]["attributes"] |= {"bucketId": "alder", "objectId": "orchard/inbox/000000.json"}
+
+PROGRAM = """
+import json, sys
+from flask import Flask, request
+from fedbucket.exchange.errors import StoreUnavailable, TrainingPaused
+from fedbucket.exchange.triggers.dispatch import Side
+from fedbucket.gcp_function.client import main
+
+def fail(_):
+    raise failure
+
+main.side = lambda: Side("alder", "gs://alder", fail, fail)
+answers = []
+for failure in (TrainingPaused("saved"), StoreUnavailable("no answer")):
+    for attempt in (1, 49, 50):
+        push = {**json.loads(sys.argv[1]), "deliveryAttempt": attempt}
+        with Flask("host").test_request_context(method="POST", json=push):
+            try:
+                answers.append(main.on_object(request))
+            except StoreUnavailable:
+                answers.append("raised")
+failure = TrainingPaused("saved")
+print(json.dumps([*answers, main.on_timer(None)]))
+"""
+
+
+def test_a_paused_event_comes_again_and_is_never_given_up_as_a_failing_one_is():
+    command = [sys.executable, "-c", PROGRAM, json.dumps(PUSH)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    *log, answers = map(json.loads, done.stdout.splitlines())
+    assert answers == [["paused", 503], ["paused", 503], ["paused", 200], "raised", "raised", "raised", "paused"]
+    assert [line["outcome"] for line in log] == ["paused"] * 3 + ["failed"] * 3 + ["paused"]
+    assert [line["attempt"] for line in log[:3]] == [1, 49, 50]

@@ -1,0 +1,76 @@
+"""The parent without functions: it reports causes, retries what may pass, and stops on what cannot."""
+
+import sys
+from dataclasses import replace
+
+import pytest
+
+from fedbucket.aggregator import rounds
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import AccessDenied, CohortUnreadable, FedbucketError, StoreUnavailable
+from fedbucket.operations.parent_loop import run_parent
+from tests.support.federations.federation import Federation
+
+
+class Slept(Exception):
+    """The loop went on to wait for the next poll."""
+
+
+def interrupt(_):
+    raise Slept
+
+
+def fail_aggregation(monkeypatch, error, only="orchard"):
+    def aggregate(parent, federation, *_):
+        if federation == only:
+            raise error
+
+    monkeypatch.setattr(rounds, "aggregate", aggregate)
+
+
+@pytest.mark.parametrize("error", [CohortUnreadable("update 7 is gone"), AccessDenied("403"), KeyError("weights")])
+def test_an_error_that_a_retry_cannot_fix_ends_the_loop_and_is_named(error, monkeypatch):
+    fail_aggregation(monkeypatch, error)
+    with pytest.raises(FedbucketError) as caught:
+        run_parent(Federation().start().parent, once=False, every=1, sleep=interrupt)
+    assert f"orchard: {type(error).__name__}: {error}" in str(caught.value)
+
+
+def test_a_missing_library_is_reported_with_its_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "cryptography", None)
+    monkeypatch.setattr(rounds, "aggregate", lambda *_: __import__("cryptography"))
+    with pytest.raises(FedbucketError, match=r"fedbucket\[secure\]"):
+        run_parent(Federation().start().parent, once=False, every=1, sleep=interrupt)
+
+
+def test_an_unavailable_store_is_named_and_retried(monkeypatch, caplog):
+    fail_aggregation(monkeypatch, StoreUnavailable("503 SlowDown"))
+    parent = Federation().start().parent
+    with pytest.raises(Slept):
+        run_parent(parent, once=False, every=1, sleep=interrupt)
+    assert "503 SlowDown" in caplog.text
+    assert run_parent(parent, once=True, every=1) is False
+
+
+def test_a_client_that_locks_its_inbox_cannot_stop_the_parent(caplog):
+    def refuse(url):
+        raise AccessDenied(f"{url}: 403")
+
+    with pytest.raises(Slept):
+        run_parent(replace(Federation().start().parent, open_inbox=refuse), once=False, every=1, sleep=interrupt)
+    assert "gs://alder: 403" in caplog.text
+
+
+def test_a_blocked_federation_does_not_stop_the_others_and_ends_the_loop_after_them(monkeypatch, caplog):
+    federation = Federation().start()
+    model = federation.parent_bucket.read(str(keys.Model("orchard", 0)))
+    rounds.start(federation.parent_bucket, federation.settings.model_copy(update={"name": "meadow"}), model)
+    fail_aggregation(monkeypatch, CohortUnreadable("update 7 is gone"), only="meadow")
+
+    def finish_orchard(_):
+        federation.parent_bucket.create(str(keys.Finished("orchard")), b"")
+
+    with pytest.raises(FedbucketError, match="meadow: CohortUnreadable"):
+        run_parent(federation.parent, once=False, every=1, sleep=finish_orchard)
+    assert "meadow: CohortUnreadable" in caplog.text
+    assert list(federation.inboxes["alder"].list("orchard/"))

@@ -1,0 +1,143 @@
+"""The ε in an upload's log line is that of the whole ledger, and costs no request for earlier rounds or studies."""
+
+import logging
+from dataclasses import replace
+
+import pytest
+
+from fedbucket.client.ledger.holdout_rules import DisjointSets
+from fedbucket.client.ledger.ledger import ENTRY, Ledger, Spending, events_of
+from fedbucket.client.ledger.without_dp import record_without_dp
+from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps, epsilon, epsilon_without_masks
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.guarantee import if_masks_fail
+from fedbucket.exchange.weights import layout
+from fedbucket.operations.client_loop import Participation, describe_spending
+from tests.support.federations.arithmetic import FIRST
+from tests.support.federations.private import DELTA, Private, agreed
+from tests.support.stores.watched import Crash, CrashingStore
+
+EVENT = GaussianRelease(10.0)
+
+
+class Site:
+    """A polling client whose requests to its private state are recorded."""
+
+    def __init__(self, caplog, **sections):
+        caplog.set_level(logging.INFO)
+        self.caplog = caplog
+        self.federation = Private(agreed("example", rounds=8, **sections)).opened()
+        self.federation.granted(100.0)
+        self.federation.offline = {"alder"}
+        self.state = self.federation.states["alder"]
+        self.requests = []
+        self.metrics = {}
+        client = self.federation.client("alder")
+        self.client = replace(
+            client,
+            state=CrashingStore(self.state, Crash(calls=self.requests)),
+            learn=lambda assignment: replace(client.learn(assignment), metrics=self.metrics),
+        )
+        self.budget = client.settings.budget
+        self.participation = Participation(self.client, alone=True)
+        self.federation.train("birch")
+
+    def upload(self):
+        """Answer the next round, and return the log line."""
+        self.federation.deliver_all()
+        self.requests.clear()
+        self.caplog.clear()
+        assert self.participation.poll()
+        (line,) = [message for message in self.caplog.messages if "update uploaded" in message]
+        return line
+
+    def release_elsewhere(self, name, round_=0, event=EVENT, held_out=False, **metadata):
+        mechanism = "ornstein-uhlenbeck" if isinstance(event, SampledSteps) else "test"
+        spending = Spending(name, sha256(name.encode()), round_, mechanism, (event,), held_out=held_out)
+        charge = Ledger(self.state, "data").charge(self.budget, spending)
+        self.state.create(str(keys.Release(name, round_)), layout.dump(FIRST, {ENTRY: charge} | metadata))
+
+    def copy_settings(self, name, **sections):
+        self.state.create(str(keys.Settings(name)), agreed("example", **sections).to_bytes())
+
+    def read_events(self):
+        return events_of(Ledger(self.state, "data").chain().charges.values())
+
+
+@pytest.fixture
+def site(caplog):
+    return Site(caplog)
+
+
+def test_requests_do_not_grow_with_earlier_rounds_and_studies(caplog):
+    counts = []
+    for studies, rounds in [(1, 2), (10, 6)]:
+        site = Site(caplog)
+        for number in range(studies):
+            site.copy_settings(f"valley.study-{number}")
+            site.release_elsewhere(f"valley.study-{number}", held_out=True)
+        for _ in range(rounds):
+            site.upload()
+        counts.append(len(site.requests))
+        assert [call for call in site.requests if call.startswith("list ledger/")] == ["list ledger/"]
+    assert counts[0] == counts[1]
+
+
+def test_line_after_an_update_needs_no_request(site):
+    site.release_elsewhere("meadow", held_out=True)
+    line = site.upload()
+    site.requests.clear()
+    spending = describe_spending(site.client, site.federation.settings, after_update=True)
+    assert site.requests == []
+    assert line.endswith(f"update uploaded{spending}")
+
+
+@pytest.mark.parametrize("event", [GaussianRelease(2.0, shared_by=4), SampledSteps(0.5, 2.0, 1, shared_by=4)])
+def test_figures_include_the_shared_noise_of_another_process(site, event):
+    site.upload()
+    site.release_elsewhere("meadow", 0, event)
+    site.release_elsewhere("meadow", 1, event)
+    line = site.upload()
+    events = site.read_events()
+    assert events.count(event) == 2
+    assert f"ε = {epsilon(events, DELTA):.4g} of 100 is spent" in line
+    assert line.endswith(if_masks_fail(epsilon_without_masks(events, DELTA), site.budget.in_words))
+
+
+def test_caveats_that_arise_between_uploads_are_logged(site):
+    assert "no ε covers" not in site.upload()
+    record_without_dp(site.state, "data", site.federation.settings.model_copy(update={"name": "plain"}))
+    site.state.create(str(keys.Release("unrecorded", 0)), layout.dump(FIRST, {}))
+    site.release_elsewhere("meadow", metrics="{}")
+    site.copy_settings("valley.open", metrics={"share": "open"})
+    site.release_elsewhere("valley.open")
+    line = site.upload()
+    assert "no ε covers plain, unrecorded, which" in line
+    assert "the metrics that meadow, valley.open shared" in line
+
+
+def test_true_bound_counts_both_totals_only_without_a_note(site):
+    site.upload()
+    for name in ("noted", "outdated"):
+        site.release_elsewhere(name, 0)
+        site.release_elsewhere(name, 1, held_out=True)
+    note = DisjointSets(federation="noted", settings_sha256=sha256(b"noted"))
+    site.state.create(str(keys.DisjointSets("data", "noted")), note.to_bytes())
+    line = site.upload()
+    assert f"true bound is ε = {epsilon([*site.read_events(), EVENT], DELTA):.4g}," in line
+    assert line.endswith("rule in outdated")
+
+
+def test_open_metrics_are_logged_with_the_first_update_that_has_them(caplog):
+    site = Site(caplog, metrics={"share": "open"})
+    assert "no ε covers" not in site.upload()
+    site.metrics = {"loss": 0.5}
+    assert "the metrics that orchard shared" in site.upload()
+
+
+def test_line_without_an_update_lists_the_ledger_again(site):
+    site.upload()
+    site.release_elsewhere("meadow")
+    spending = describe_spending(site.client, site.federation.settings)
+    assert f"ε = {epsilon(site.read_events(), DELTA):.4g} of 100" in spending

@@ -1,0 +1,142 @@
+"""What a client learns with exactly its own permissions: rejections, outcomes, failures and a short budget."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+import fedbucket
+from fedbucket.aggregator.rounds import request_stop, start
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import AccessDenied, TaskError
+from fedbucket.exchange.weights import layout
+from fedbucket.operations.client_loop import Participation
+from fedbucket.operations.parent_loop import list_finished, report_outcomes
+from fedbucket.report import page
+from fedbucket.report.bucket import read_bucket
+from fedbucket.runs.watch import Watch, status_of
+from tests.support.federations.arithmetic import FIRST, model_file
+from tests.support.federations.federation import Federation
+from tests.support.settings import PRIVATE, federation_settings
+from tests.support.stores.permitted import parent_bucket_of_client
+from tests.support.stores.watched import Crash, CrashingStore, Killed
+
+
+def new_federation(**options):
+    return Federation(federation_settings(**{"inboxes": False, "rounds": 2} | options)).start()
+
+
+def view_of(federation, client):
+    return parent_bucket_of_client(federation.parent_bucket, client)
+
+
+def poll_once(federation, name, **changes):
+    client = replace(federation.client(name), open_parent=lambda _: view_of(federation, name), **changes)
+    return Participation(client, alone=False).once()
+
+
+def reject(federation, client, rounds):
+    for round_ in rounds:
+        federation.upload(client, round_, b"not a weight file")
+    return federation
+
+
+def test_a_client_sees_the_round_and_only_its_own_answer():
+    federation = new_federation()
+    federation.sweep_client("alder")
+    federation.sweep_client("birch")
+    status = Watch(view_of(federation, "alder"), "orchard", None).poll().status
+    assert status.limited
+    assert [(answer.client, answer.state) for answer in status.answers] == [("alder", "uploaded")]
+    assert not status_of(federation.parent_bucket, "orchard", None).limited
+
+
+def test_a_clients_report_does_not_mistake_hidden_rounds_for_missing_ones():
+    summary, rounds = read_bucket(view_of(new_federation().run(), "alder"), "orchard")
+    assert (summary["rounds"], summary["exit_status"], rounds) == (2, 0, [])
+    html = page.render(summary, rounds)
+    assert "all 2 rounds" in html
+    assert "cannot read rounds/" in html
+
+
+def test_the_python_api_opens_a_federation_with_a_clients_permissions(monkeypatch):
+    federation = new_federation().run()
+    monkeypatch.setattr("fedbucket.runs.lookup.open_store", lambda _: view_of(federation, "alder"))
+    run = fedbucket.open("s3://parent", federation="orchard")
+    assert run.finished
+    assert layout.load(federation.models[-1]).keys() == run.weights().keys()
+    with pytest.raises(AccessDenied, match="--study"):
+        fedbucket.open("s3://parent")
+
+
+def test_only_the_rejected_client_is_told_and_the_notice_holds_only_the_code(caplog):
+    federation = reject(new_federation(), "alder", [0, 1]).run()
+    notice = json.loads(federation.parent_bucket.read(str(keys.Rejection("orchard", "alder", 1))))
+    assert notice == {"federation": "orchard", "round": 1, "client": "alder", "code": "not-safetensors"}
+    caplog.clear()
+    assert poll_once(federation, "birch") == 0
+    assert "alder" not in caplog.text
+    assert poll_once(federation, "alder") == 4
+    assert "round 1 ended for alder: rejected: not-safetensors" in caplog.text
+    assert status_of(view_of(federation, "alder"), "orchard", None).outcome.exit_status == 4
+
+
+def test_one_rejection_is_reported_but_does_not_fail_the_study_for_the_client(caplog):
+    federation = reject(new_federation(), "alder", [0]).run()
+    assert poll_once(federation, "alder") == 0
+    assert "round 0 ended for alder: rejected" in caplog.text
+
+
+def test_a_crash_cannot_lose_a_rejection_notice():
+    federation, key = reject(new_federation(), "alder", [0]), str(keys.Rejection("orchard", "alder", 0))
+    plan = Crash(f"create {key}", "before", Killed)
+    federation.watch = lambda store: CrashingStore(store, plan)
+    assert federation.run().parent_bucket.read(key)
+    assert plan.crashed
+
+
+@pytest.mark.parametrize("rounds", [2, 5], ids=["all-rounds-void", "ended-as-void"])
+def test_a_study_that_learned_nothing_fails_for_a_client_that_did_its_part(rounds):
+    federation = new_federation(rounds=rounds)
+    federation.offline |= set(federation.settings.roster) - {"alder"}
+    assert poll_once(federation.run(), "alder") == 1
+
+
+def test_the_parent_repeats_a_failure_until_another_federation_starts():
+    federation = new_federation()
+    bucket = federation.parent_bucket
+    request_stop(bucket, federation.settings)
+    federation.run()
+    assert report_outcomes(bucket, []) == report_outcomes(bucket, list_finished(bucket)) == 4
+    later = federation.settings.model_copy(update={"name": "meadow"})
+    start(bucket, later, model_file(later, 0, FIRST))
+    assert report_outcomes(bucket, list_finished(bucket)) == 0
+
+
+def test_a_failure_is_reported_at_every_poll_and_a_fix_takes_effect_at_once(caplog):
+    def fail(_):
+        raise TaskError("more rows than declared")
+
+    federation = new_federation()
+    assert [poll_once(federation, "alder", learn=fail) for _ in range(3)] == [1, 1, 1]
+    assert caplog.text.count("more rows than declared") == 3
+    assert poll_once(federation, "alder") == 0
+    assert list(federation.parent_bucket.list(keys.updates("orchard", "alder")))
+
+
+@pytest.mark.parametrize("share", [1.0, 0.7])
+def test_a_short_budget_is_announced_once_with_the_number_of_rounds_that_it_pays(caplog, share):
+    federation = new_federation(rounds=5, privacy=PRIVATE)
+    unchanged = federation.client
+
+    def client(name):
+        own = unchanged(name)
+        budget = own.settings.budget.model_copy(update={"epsilon": PRIVATE["epsilon"] * share})
+        return replace(own, settings=own.settings.model_copy(update={"budget": budget})) if name == "alder" else own
+
+    federation.client = client
+    federation.run()
+    paid = sum("alder" in federation.summary(round_).averaged for round_ in range(5))
+    warnings = [message for message in caplog.messages if "covers only" in message]
+    assert len(warnings) == (paid < 5) == (share < 1)
+    assert all(f"covers only {paid} of the 5" in message for message in warnings)

@@ -1,0 +1,80 @@
+"""From `new --include` to a fitted model and a baseline table."""
+
+import csv
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+from fedbucket.exchange.settings import read_federation
+from fedbucket.local.simulator import Simulator
+from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
+from tests.support.studies.parties import Parties
+
+pytestmark = pytest.mark.lengthy
+ROWS = patients(1200, np.random.default_rng(0))
+INCLUDED = int(((ROWS.values["age"] >= 40) & (ROWS.values["ward"] > 0)).sum())
+NEW = ("new", "s", "--from", "a.csv", "--model", "glm", "--include", "age >= 40", "--include", "ward in b, c")
+
+
+@pytest.fixture
+def invoke(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
+    monkeypatch.setattr("fedbucket.local.statistics.Pool", Simulator)
+    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+    write_csv(tmp_path / "a.csv", table_of(PATIENTS), ROWS)
+
+    def run(*arguments):
+        result = CliRunner().invoke(main, arguments)
+        assert result.exit_code == 0, f"{result.output}\n{result.exception!r}"
+        return result.stdout
+
+    return run
+
+
+def test_a_regression_declares_and_fits_only_the_included_rows_and_levels(invoke):
+    invoke(*NEW, "--no-privacy")
+    assert 0 <= read_federation(Path("s/federation.toml")).client[0].examples - INCLUDED < 10
+    assert json.loads(invoke("check", "s/clients/a.toml", "--json"))["rows_in_exact_sums"] == INCLUDED
+    printed = invoke("run", "s/federation.toml")
+    assert "ward, c vs b" in printed  # the first included level is the reference
+    assert "where age ≥ 40" in Path("runs/s/report.html").read_text(encoding="utf-8")
+
+
+def test_the_baseline_table_of_a_regression_counts_all_included_rows_by_group(invoke):
+    invoke(*NEW)
+    invoke("statistics", "s/federation.toml", "--by", "ward", "--epsilon", "3")
+    with Path("runs/s/baseline.csv").open(encoding="utf-8") as file:
+        sizes = {row["group"]: row for row in csv.DictReader(file) if not row["column"]}
+    assert list(sizes) == ["all", "ward: b", "ward: c"]
+    assert float(sizes["all"]["value"]) == pytest.approx(INCLUDED, abs=6 * float(sizes["all"]["noise"]))
+
+
+def test_a_derived_study_changes_the_criteria_and_releases_an_exact_baseline_table(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
+    caplog.set_level("WARNING", "fedbucket")
+    parties, clients = Parties(tmp_path), ("basel", "genoa")
+    parties.invite()
+    parties.admit(*clients)
+    parties.parent("start federation.toml --purpose Audit --set table.include.days.at_least=3")
+    changes = """--set table.include.days.at_least=10 --set 'privacy={mechanism="none"}' --allow-weaker"""
+    proposed = parties.parent(f"start --from readmission --name next --statistics --by readmitted {changes}")
+    assert "can disclose individuals" in proposed
+    for client in clients:
+        review = parties.run(client, f"approve client.toml next --yes --fingerprint {parties.members.fingerprint}")
+        assert "Only rows where days ≥ 10" in review
+        assert "can disclose individuals" in review
+    assert "of 150 rows meet the inclusion criteria" in parties.run(client, "approve client.toml next --show")
+    for _ in range(5):
+        parties.run("parent", f"parent run {parties.url} --once")
+        for client in clients:
+            parties.run(client, "client run client.toml --once")
+    parties.run("parent", f"parent run {parties.url} --once")
+    baseline = json.loads(parties.parent("statistics --study cardio.next --json"))["baseline"]
+    _, not_readmitted, readmitted = next(line["cells"] for line in baseline["lines"] if line["statistic"] == "mean")
+    assert 10 <= not_readmitted["value"] <= 12 < readmitted["value"]
+    assert (tmp_path / "parent/runs/cardio.next/baseline.csv").exists()

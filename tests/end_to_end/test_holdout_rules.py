@@ -1,0 +1,215 @@
+"""The secret hold-out is random, stable and costs one total. The earlier rules are shown and charged in full."""
+
+import numpy as np
+import pytest
+
+from fedbucket.client.holdout_key import derive_holdout_key, public_holdout_key
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.studies import budgets
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import LedgerError
+from fedbucket.exchange.settings import Budget, ClientSettings, FileFormat
+from fedbucket.exchange.statement import privacy_statement
+from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.exchange.sums import Total
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.additive.evaluation import read_evaluation
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.sums.row_flow import read_flow
+from fedbucket.tables.columns import Split, read_split
+from fedbucket.tables.sources import Source
+from tests.support.data.tables import NUMERIC, schema, table_settings
+from tests.support.studies.member_folders import TABLE, MemberFolders, read_json, run, text
+
+BOTH_TOTALS = 6.0  # the ε of √2 μ, where μ gives ε = 4 at δ = 1e-5
+BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=9, delta=1e-5)
+
+
+def study_of(privacy=None, **table):
+    content = schema({"age": NUMERIC | {"range": [0, 100]}}, **{"method": 2, "holdout": "secret"} | table)
+    return table_settings(table=content, rounds=3, **{"privacy": privacy} if privacy else {})
+
+
+def split_of(folder, lines, study, key=b"k", declared=None):
+    (path := folder / "rows.csv").write_text("\n".join(["id,age,y", *lines]))
+    return read_split(Source.of(path, declared), study.table, study.protects_persons, holdout_key=key)
+
+
+def open_ledger(nonce):
+    state = MemoryStore(lambda: 0.0)
+    Ledger(state, "data").open("example", "add-or-remove", nonce * 32)
+    return state
+
+
+def test_the_private_key_follows_from_the_ledger_and_the_settings_alone():
+    client, study = ClientSettings(id="a", data="", budget=BUDGET), study_of()
+    key = derive_holdout_key(study, client, open_ledger(b"1"))
+    assert derive_holdout_key(study, client, open_ledger(b"1")) == key
+    others = {
+        derive_holdout_key(study, client, open_ledger(b"2")),
+        derive_holdout_key(study.model_copy(update={"name": "other"}), client, open_ledger(b"1")),
+        public_holdout_key("a"),
+    }
+    assert key not in others
+    with pytest.raises(LedgerError):
+        derive_holdout_key(study, client, MemoryStore(lambda: 0.0))
+
+
+def test_without_noise_the_key_is_public_and_differs_by_site():
+    study = study_of({"mechanism": "none"})
+    first, second = (derive_holdout_key(study, ClientSettings(id=name, data=""), open_ledger(b"1")) for name in "ab")
+    assert first == public_holdout_key("a") != second
+
+
+def test_identical_rows_are_held_out_independently_by_each_key(tmp_path):
+    study = study_of()
+    counts = [len(split_of(tmp_path, ["p,50,1"] * 100, study, bytes([key])).held_out) for key in range(200)]
+    assert np.mean(counts) == pytest.approx(20, abs=1)
+    assert np.std(counts) == pytest.approx(4, abs=0.6)
+
+
+def test_one_more_row_changes_one_set_by_that_row_in_any_order(tmp_path):
+    study, generator = study_of(), np.random.default_rng(0)
+    lines = [f"p,{age},{y}" for age, y in generator.integers([4, 2], size=(80, 2))]
+    before, moves = split_of(tmp_path, lines, study), set()
+    for _ in range(30):
+        lines = generator.permutation([*lines, f"p,{generator.integers(4)},1"]).tolist()
+        after = split_of(tmp_path, lines, study)
+        ages = [[np.bincount(rows.values["age"].astype(int), minlength=4) for rows in each] for each in (before, after)]
+        moves.add(tuple(np.abs(np.subtract(*ages)).sum(axis=1).tolist()))
+        before = after
+    assert moves == {(1, 0), (0, 1)}
+
+
+def test_with_a_person_column_the_person_alone_decides(tmp_path):
+    study = study_of(person="id")
+    ages = [
+        set(split_of(tmp_path, [f"p{n},{n},{y}" for n in range(99) for y in visits], study).held_out.values["age"])
+        for visits in ([0], [1, 1, 0])
+    ]
+    assert ages[0] == ages[1]
+    assert 8 < len(ages[0]) < 35
+
+
+@pytest.mark.parametrize("person", [None, "id"])
+def test_a_late_outcome_costs_no_more_than_one_total(tmp_path, person):
+    study = study_of(person=person)
+    learner, empty = kind_of(study).learner, split_of(tmp_path, [], study)
+    age = next(age for age in range(99) if len(split_of(tmp_path, [f"p{age},{age},1"], study).held_out))
+    waiting, known = (split_of(tmp_path, [f"p{age},{age},{y}"], study) for y in ("", "1"))
+    state, cost = learner.initial_state(), 0.0
+    for round_, planned in enumerate(learner.plan):
+        with_, without = (
+            learner.row_sum(round_, state, each) for each in (known if planned.held_out else waiting, empty)
+        )
+        squared = np.sum((with_ - without) ** 2)
+        assert squared <= (0.9 if planned.held_out else 0.1)
+        cost += planned.share * squared
+    assert 0.3 < cost <= 1
+
+
+def test_the_parent_undoes_the_weights(tmp_path):
+    study = study_of()
+    split = split_of(tmp_path, [f"p,{n % 90},{n // 7 % 2}" for n in range(5000)] + ["p,1,"] * 300, study)
+    learner = kind_of(study).learner
+    state = learner.initial_state()
+    for round_ in range(len(learner.plan)):
+        state = learner.advance(round_, state, Total(learner.row_sum(round_, state, split), 0.01))
+    assert read_flow(state)["without_outcome"].value == pytest.approx(300)
+    assert read_evaluation(study.table, state).row_count.value == pytest.approx(len(split.held_out), abs=1)
+
+
+@pytest.mark.parametrize("table", [{"holdout": "secret"}, {"holdout": "inputs"}, {"model": "counts"}], ids=str)
+def test_malformed_lines_move_no_private_sum(tmp_path, table):
+    content = schema({"age": NUMERIC}, method=2, **table)
+    study, skipping = table_settings(table=content, rounds=1), FileFormat(skip_malformed=True)
+    learner = kind_of(study).learner
+    splits = [split_of(tmp_path, ["p,1,0", *["stray"] * lines], study, declared=skipping) for lines in (0, 40)]
+    for round_ in range(len(learner.plan)):
+        np.testing.assert_array_equal(*(learner.row_sum(round_, learner.initial_state(), each) for each in splits))
+
+
+@pytest.mark.parametrize(
+    ("table", "costs_both"),
+    [
+        ({"holdout": "secret"}, False),
+        ({"holdout": "inputs"}, True),
+        ({"holdout": "divided", "person": "id"}, True),
+        ({"holdout": "divided", "method": 1}, True),
+        ({"holdout": "inputs", "method": 1}, False),
+        ({"holdout": "divided", "model": "glm", "glm": {"family": "binomial"}}, False),
+    ],
+    ids=str,
+)
+def test_the_statement_and_the_planned_charge_follow_the_rule(table, costs_both):
+    study = table_settings(table=schema({"age": NUMERIC}, **{"method": 2} | table), rounds=8)
+    cost = budgets.estimate_cost(None, BUDGET, "a", study).after
+    assert cost == pytest.approx(BOTH_TOTALS if costs_both else 4, abs=0.02)
+    assert ("true bound is ε = 5.99" in privacy_statement(study).guarantee) == costs_both
+
+
+def finish(grove, **table):
+    study = grove.start(table=TABLE | table)
+    review = text(grove.approve("alder"))
+    grove.approve("birch")
+    return study, review
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("holdout", "spent"), [("secret", 4), ("divided", BOTH_TOTALS)])
+def test_a_member_is_shown_and_charged_the_true_cost(tmp_path, holdout, spent):
+    grove = MemberFolders(tmp_path, budget=9)
+    _, review = finish(grove, holdout=holdout)
+    grove.step(7)
+    ledger = read_json("privacy", "ledger", grove.file("alder"))
+    assert ("outdated hold-out rule" in review) == (holdout != "secret")
+    assert ledger["epsilon_spent"] == pytest.approx(spent, abs=0.02)
+    assert ledger["epsilon_true_bound"] is None
+
+
+@pytest.mark.lengthy
+def test_a_study_that_an_earlier_version_approved_keeps_its_charge_and_shows_its_bound(tmp_path, monkeypatch):
+    grove = MemberFolders(tmp_path, budget=4.5)
+    with monkeypatch.context() as earlier:
+        earlier.setattr(budgets, "can_cost_both_totals", lambda _: False)
+        study, _ = finish(grove, holdout="divided")
+    grove.step(7)
+    ledger = read_json("privacy", "ledger", grove.file("alder"))
+    assert len(ledger["charges"]) == study.total_rounds
+    assert (ledger["epsilon_spent"], ledger["epsilon_true_bound"]) == pytest.approx((4, BOTH_TOTALS), abs=0.02)
+    for command in (["privacy", "ledger"], ["studies"]):
+        assert "outdated hold-out rule in grove.first" in text(run(*command, grove.file("alder")))
+
+
+@pytest.mark.lengthy
+def test_a_member_evaluates_and_checks_on_the_split_of_its_rounds(tmp_path):
+    grove = MemberFolders(tmp_path, budget=1e7)
+    privacy = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 1e6, "delta": 1e-5, "clip_norm": 1.0}
+    study = grove.start(privacy=privacy, table=TABLE | {"method": 2})
+    grove.approve("alder"), grove.approve("birch")
+    grove.step(7)
+    client, last = grove.file("alder"), study.total_rounds - 1
+    key = derive_holdout_key(study, grove.member("alder").client.settings)
+    held_out = read_split(tmp_path / "alder/rows.csv", study.table, holdout_key=key).held_out
+    state = layout.load(grove.bucket.read(str(keys.Model(study.name, last))))
+    uploaded = layout.load(grove.bucket.read(str(keys.Answer(study.name, "alder", last))))["sum"]
+    np.testing.assert_allclose(
+        uploaded, kind_of(study).learner.row_sum(last, state, Split(held_out, held_out)), atol=0.1
+    )
+    assert read_json("client", "evaluate", client)["federated"]["rows"] == len(held_out)
+    assert read_json("check", client)["held_out"] == len(held_out)
+
+
+@pytest.mark.lengthy
+def test_a_trial_is_split_by_its_seed_and_personalised_on_the_same_split(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    generator = np.random.default_rng(0)
+    lines = [f"{'abcd'[ward]},{int(generator.random() < ward / 4)}" for ward in generator.integers(4, size=2000)]
+    (tmp_path / "north.csv").write_text("\n".join(["ward,y", *lines]))
+    run("new", "study", "--from", "north.csv", "--target", "y")
+    summary = read_json("run", "study/federation.toml", "--rounds", 3, "--out", "run")
+    held_out = read_json("check", "study/clients/north.toml")["held_out"]
+    personalized = read_json("client", "personalize", "study/clients/north.toml", "--run", "run")
+    assert summary["settings"]["table"]["holdout"] == "secret"
+    assert "auc" in summary["evaluation"]["metrics"]
+    assert summary["by_client"]["north"]["rows"] == personalized["held_out_rows"] == held_out

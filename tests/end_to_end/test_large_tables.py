@@ -1,0 +1,112 @@
+"""The life of a large table's blocks, at a member and in a local run."""
+
+import json
+import shutil
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+from fedbucket.deployment.client_side import job
+from fedbucket.exchange.errors import TaskError
+from fedbucket.learners.sums.table_sums import TableSums
+from fedbucket.tables import limits, parsing
+from tests.support.data.blocks import client_with, sum_round, use_tiny_blocks, visits, write_parts
+from tests.support.data.tables import NUMERIC, schema, table_settings
+from tests.support.studies import deployed_member
+from tests.support.studies.deployed_member import has_decided, instance
+
+pytestmark = pytest.mark.lengthy
+network = deployed_member.network
+
+
+@pytest.fixture
+def root(monkeypatch, tmp_path):
+    root = use_tiny_blocks(monkeypatch, tmp_path)
+    monkeypatch.setattr(limits, "LARGE_VALUES", 80)
+    return root
+
+
+def execute_job():
+    environment = {"FEDBUCKET_CLIENT": Path("client.toml").read_text()}
+    job(environment, Path.cwd(), Path.cwd() / uuid4().hex, lambda: False).sweep("timer")
+
+
+def list_blocks(root, study):
+    return set(root.glob(f"*+{study}+*/*/*.block"))
+
+
+def test_jobs_reuse_blocks_until_the_study_ends_or_the_member_withdraws(network, root):
+    network.start("model", options="--set rounds=4")
+    execute_job()
+    network.approve("model")
+    execute_job()
+    network.sweep_parent()
+    execute_job()
+    blocks = list_blocks(root, "one.model")
+    assert blocks
+    assert list_blocks(root, "one.births")
+    network.sweep_parent()
+    execute_job()
+    assert len(network.uploads("model")) == 2
+    assert list_blocks(root, "one.model") == blocks
+    assert not list_blocks(root, "one.births")
+    network.run("withdraw client.toml model --yes")
+    assert not list(root.rglob("*.block"))
+
+
+def test_a_function_is_not_ready_for_a_table_that_a_job_takes(network, root, monkeypatch):
+    monkeypatch.setattr(parsing, "MAX_VALUES", 100)
+    with pytest.raises(ExceptionGroup) as refused:
+        instance().sweep("timer")
+    assert refused.group_contains(Exception, match="not ready.*as a job")
+    assert not has_decided(network)
+    execute_job()
+    assert has_decided(network)
+
+
+@pytest.mark.parametrize("remaining", [900, 6])
+def test_erased_rows_leave_the_sums_and_the_disk(root, tmp_path, remaining):
+    settings, own = table_settings(table=schema({"age": NUMERIC})), client_with(write_parts(tmp_path / "a", visits()))
+    learn = TableSums(own, tmp_path, None, is_deployed=True)
+    sum_round(learn, settings)
+    blocks = list_blocks(root, "study")
+    assert blocks
+    write_parts(tmp_path / "a", visits()[:remaining])
+    expected = sum_round(TableSums(own, tmp_path, None, is_function=True), settings)
+    assert sum_round(learn, settings) == pytest.approx(expected)
+    assert not blocks & list_blocks(root, "study")
+
+
+def test_blocks_do_not_outlive_a_removed_table(root, tmp_path):
+    settings, own = table_settings(table=schema({"age": NUMERIC})), client_with(write_parts(tmp_path / "a", visits()))
+    learn = TableSums(own, tmp_path, None, is_deployed=True)
+    sum_round(learn, settings)
+    shutil.rmtree(tmp_path / "a")
+    with pytest.raises(TaskError):
+        sum_round(learn, settings)
+    assert not list_blocks(root, "study")
+
+
+def test_tables_that_are_large_only_together_use_blocks_in_a_shared_process(root, tmp_path, monkeypatch):
+    settings, own = table_settings(table=schema({"age": NUMERIC})), client_with(write_parts(tmp_path / "a", visits()))
+    monkeypatch.setattr(limits, "LARGE_VALUES", 10**6)
+    monkeypatch.setattr(limits, "CROWDED_VALUES", 4000)
+    assert TableSums(own, tmp_path, None).read(settings).rows.sampled_share == 1
+    assert TableSums(own, tmp_path, None, shares_memory=True).read(settings).rows.sampled_share < 1
+
+
+def test_a_run_declares_the_sample_of_its_baselines_and_leaves_no_blocks(root, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    frames = {name: visits(seed)[["age", "ward", "y"]] for seed, name in enumerate("ab")}
+    for name, frame in frames.items():
+        write_parts(Path(name), frame)
+    for words in ("new study --from a b --target y --no-privacy", "run study/federation.toml --simulate --out run"):
+        result = CliRunner().invoke(main, words.split())
+        assert result.exit_code == 0, result.output
+    assert "fitted on a sample" in " ".join(result.output.split())
+    summary = json.loads(Path("run/summary.json").read_text())
+    assert summary["exact_rows"] == sum((frame["y"] != "").sum() for frame in frames.values())
+    assert not list(root.rglob("*.block"))

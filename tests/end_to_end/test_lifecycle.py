@@ -1,0 +1,252 @@
+"""A study from its proposal to its end: the ready step, waiting, withdrawal, expiry and stop."""
+
+import logging
+
+import numpy as np
+import pytest
+
+from fedbucket.aggregator import inspection
+from fedbucket.aggregator.rounds import request_stop
+from fedbucket.client.studies.deciding import record_withdrawal
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import read_opening
+from fedbucket.exchange.endings import AS_INTENDED, FAILED
+from fedbucket.exchange.public import newest_model
+from fedbucket.exchange.weights import layout
+from fedbucket.operations.retention import list_removable_updates
+from tests.support.federations.arithmetic import reference
+from tests.support.settings import CLIENTS, DEADLINE
+from tests.support.stores.buckets import contents, foreign_keys
+from tests.support.studies.consortium import DAY, MASKED, Consortium
+from tests.support.studies.offline import STEPS, go_offline_at
+
+NOTHING = {client: [] for client in CLIENTS}
+
+
+def assert_verifies(consortium, settings):
+    assert {verdict.verdict for verdict in inspection.verify(consortium.bucket, settings.name)} <= {"good"}
+
+
+def exit_status(consortium, settings):
+    return inspection.status(consortium.bucket, settings.name).outcome.exit_status
+
+
+@pytest.mark.parametrize("sections", [{}, MASKED], ids=["plain", "masked"])
+def test_an_approved_study_gives_the_mean_of_its_clients(sections):
+    consortium = Consortium()
+    settings = consortium.start(privacy={"mechanism": "none"}, **sections | {"strategy": {"name": "fedavg"}})
+    consortium.approve(settings)
+    consortium.settle()
+    assert consortium.ending(settings) == ("rounds", 3)
+    expected = layout.load(reference(settings, [CLIENTS] * 3)[-1])
+    for name, array in layout.load(consortium.bucket.read(str(keys.Model(settings.name, 3)))).items():
+        np.testing.assert_allclose(array, expected[name], atol=1e-4)
+    assert_verifies(consortium, settings)
+    consortium.assert_clean()
+
+
+def test_all_objects_of_two_studies_lie_below_the_prefixes_that_are_granted_once():
+    consortium = Consortium()
+    for study in ("first", "models"):
+        consortium.approve(consortium.start(study, **MASKED))
+    consortium.settle()
+    granted = ("grove/public/", "grove/rounds/", *(f"grove/updates/{client}/" for client in CLIENTS))
+    assert [key for key in contents(consortium.bucket) if not key.startswith(granted)] == []
+    assert [key for key in contents(consortium.inboxes["alder"]) if not key.startswith("grove/inbox/")] == []
+    assert foreign_keys(consortium.bucket) == foreign_keys(consortium.states["alder"]) == []
+    assert {
+        keys.parse(info.key).federation for info in list_removable_updates(consortium.bucket, "grove.first", 9)[0]
+    } == {"grove.first"}
+
+
+def test_nobody_trains_or_pays_until_the_last_client_has_approved():
+    consortium = Consortium()
+    settings = consortium.start(**MASKED)
+    consortium.approve(settings, "alder", "birch")
+    consortium.settle(after=13 * DAY)
+    assert newest_model(consortium.bucket, settings.name) is None
+    assert consortium.charged_rounds(settings) == NOTHING
+    consortium.approve(settings, "cedar")
+    consortium.settle()
+    assert consortium.charged_rounds(settings) == {client: [0, 1, 2] for client in CLIENTS}
+    assert exit_status(consortium, settings) == AS_INTENDED
+
+
+def test_a_decline_ends_a_masked_study_uncharged_even_if_a_quorum_is_left():
+    consortium = Consortium([*CLIENTS, "doug", "elm"])
+    settings = consortium.start(quorum=4, **MASKED)
+    consortium.approve(settings, "alder", "birch", "doug", "elm")
+    consortium.approve(settings, "cedar", answer="data")
+    consortium.settle()
+    assert consortium.ending(settings) == ("declined", 0)
+    assert read_opening(consortium.bucket, settings.name).declined == {"cedar": "data"}
+    assert not any(consortium.charged_rounds(settings).values())
+    assert exit_status(consortium, settings) == FAILED
+    assert_verifies(consortium, settings)
+    consortium.assert_clean()
+
+
+def test_an_unmasked_study_runs_without_a_client_that_declined_and_never_waits_for_it():
+    consortium = Consortium()
+    settings = consortium.start(quorum=2)
+    consortium.approve(settings, "alder", "birch")
+    consortium.approve(settings, "cedar", answer="declined")
+    consortium.settle()
+    assert consortium.ending(settings) == ("rounds", 3)
+    assert consortium.learners["cedar"].calls == []
+    assert exit_status(consortium, settings) == AS_INTENDED
+    assert_verifies(consortium, settings)
+
+
+@pytest.mark.parametrize(("quorum", "ending"), [(2, ("rounds", 3)), (3, ("unapproved", 0))])
+def test_after_the_wait_a_study_starts_with_its_quorum_or_ends(quorum, ending):
+    consortium = Consortium()
+    settings = consortium.start(quorum=quorum)
+    consortium.approve(settings, "alder", "birch")
+    consortium.settle(after=14 * DAY - 1)
+    assert consortium.ending(settings) is None
+    consortium.settle(after=2)
+    assert consortium.ending(settings) == ending
+    consortium.assert_clean()
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_a_masked_study_of_three_waits_days_for_a_client_and_nobody_pays_twice(step):
+    consortium, settings = go_offline_at(STEPS[step])
+    consortium.settle()
+    consortium.settle(after=10 * DAY)
+    assert newest_model(consortium.bucket, settings.name) == 1
+    consortium.offline.clear()
+    consortium.settle()
+    assert consortium.ending(settings) == ("rounds", 3)
+    assert consortium.charged_rounds(settings) == {client: [0, 1, 2] for client in CLIENTS}
+    assert exit_status(consortium, settings) == AS_INTENDED
+    assert_verifies(consortium, settings)
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_a_study_that_waited_in_vain_fails_without_charging_a_further_round(step):
+    consortium, settings = go_offline_at(STEPS[step], rounds=5)
+    consortium.settle()
+    consortium.settle(after=15 * DAY)
+    assert consortium.ending(settings)[0] == "abandoned"
+    assert consortium.charged_rounds(settings)["alder"] == [0, 1]
+    assert exit_status(consortium, settings) == FAILED
+    assert_verifies(consortium, settings)
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_a_stop_does_not_wait_for_an_absent_client_and_keeps_the_last_model(step):
+    consortium, settings = go_offline_at(STEPS[step], rounds=5)
+    consortium.settle()
+    request_stop(consortium.bucket, settings)
+    consortium.settle(after=DEADLINE)
+    reason, last = consortium.ending(settings)
+    assert reason == "stopped"
+    fitted, final = (layout.load(consortium.bucket.read(str(keys.Model(settings.name, at)))) for at in (1, last))
+    assert all(np.array_equal(final[name], fitted[name]) for name in fitted)
+    assert consortium.charged_rounds(settings)["alder"] == [0, 1]
+    assert_verifies(consortium, settings)
+
+
+def test_a_stop_before_the_approvals_ends_the_study():
+    consortium = Consortium()
+    settings = consortium.start(**MASKED)
+    consortium.approve(settings, "alder")
+    consortium.settle()
+    request_stop(consortium.bucket, settings)
+    consortium.settle()
+    assert consortium.ending(settings) == ("stopped", 0)
+    consortium.assert_clean()
+
+
+@pytest.mark.parametrize("sections", [{}, MASKED], ids=["plain", "masked"])
+def test_a_study_continues_at_once_without_a_client_that_withdraws(sections):
+    consortium = Consortium([*CLIENTS, "doug", "elm"])
+    settings = consortium.start(quorum=4, **sections)
+    consortium.approve(settings)
+    consortium.sweep_clients()
+    consortium.deliver_until(keys.Model(settings.name, 1))
+    record_withdrawal(consortium.member("elm"), settings.name, "tester")
+    assert consortium.ledger("elm").chain().reservations == {}
+    consortium.settle()
+    assert consortium.ending(settings) == ("rounds", 3)
+    assert consortium.charged_rounds(settings)["elm"] == [0]
+    assert_verifies(consortium, settings)
+    consortium.assert_clean()
+
+
+def test_a_withdrawal_that_breaks_the_quorum_ends_the_study_before_the_others_pay_again():
+    consortium, settings = go_offline_at(keys.Model("grove.first", 1), rounds=5)
+    consortium.offline = {"alder", "birch"}
+    record_withdrawal(consortium.member("cedar"), settings.name, "tester")
+    consortium.settle()
+    consortium.offline.clear()
+    consortium.settle()
+    assert consortium.ending(settings) == ("abandoned", 2)
+    assert consortium.charged_rounds(settings) == {client: [0] for client in CLIENTS}
+    consortium.assert_clean()
+
+
+def test_a_withdrawal_during_training_is_not_charged():
+    consortium = Consortium()
+    settings = consortium.start()
+    learn = consortium.learners["cedar"]
+
+    def withdraw_while_training(assignment):
+        record_withdrawal(consortium.member("cedar"), settings.name, "tester")
+        return learn(assignment)
+
+    consortium.learners["cedar"] = withdraw_while_training
+    consortium.approve(settings)
+    consortium.settle()
+    assert learn.calls == [0]
+    assert consortium.charged_rounds(settings)["cedar"] == []
+
+
+def test_an_expired_approval_deletes_the_key_and_frees_the_budget_without_the_parent():
+    consortium = Consortium()
+    settings = consortium.start(**MASKED)
+    consortium.approve(settings, "alder", expires_at=int(consortium.clock()) + DAY)
+    consortium.settle()
+    assert len(contents(consortium.masking_keys["alder"])) == len(consortium.ledger("alder").chain().reservations) == 1
+    for key in contents(consortium.bucket):
+        consortium.bucket.remove(key)
+    consortium.settle(after=DAY)
+    consortium.assert_clean()
+
+
+def test_every_study_has_fresh_masking_keys():
+    consortium = Consortium()
+    studies = [consortium.start(study, **MASKED) for study in ("first", "second")]
+    for settings in studies:
+        consortium.approve(settings)
+    consortium.settle()
+    public = [key for each in studies for key in read_opening(consortium.bucket, each.name).masking_keys.values()]
+    assert len(set(public)) == 6
+
+
+def test_a_new_member_takes_part_in_later_studies_while_an_earlier_one_finishes():
+    consortium = Consortium()
+    first = consortium.start(**MASKED)
+    consortium.join("doug")
+    consortium.admit()
+    second = consortium.start("second", **MASKED)
+    for settings in (first, second):
+        consortium.approve(settings)
+    consortium.settle()
+    assert consortium.ending(first) == consortium.ending(second) == ("rounds", 3)
+    assert [consortium.charged_rounds(each)["doug"] for each in (first, second)] == [[], [0, 1, 2]]
+
+
+def test_a_member_logs_once_that_an_approval_waits_and_copies_the_result(caplog):
+    consortium = Consortium()
+    settings = consortium.start()
+    with caplog.at_level(logging.INFO):
+        consortium.settle()
+        consortium.approve(settings)
+        consortium.settle()
+    events = [getattr(record, "fields", {}).get("event_type") for record in caplog.records]
+    assert (events.count("approval_waiting"), events.count("study_closed")) == (3, 3)
+    for key in (keys.Settings(settings.name), keys.Model(settings.name, 3), keys.Finished(settings.name)):
+        assert consortium.states["alder"].read(str(key)) == consortium.bucket.read(str(key))

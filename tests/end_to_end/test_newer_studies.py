@@ -1,0 +1,118 @@
+"""A party that is too old for a study is told so, can decline it, and serves its other studies."""
+
+import pytest
+
+from fedbucket.aggregator.studies import open_study, propose
+from fedbucket.client.studies import relay
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import Decision, Members
+from fedbucket.exchange.documents import find
+from fedbucket.exchange.errors import UpgradeNeeded
+from fedbucket.exchange.stores import exists
+from tests.support.federations.arithmetic import FIRST, model_file
+from tests.support.studies.consortium import Consortium
+from tests.support.studies.member_folders import ID, NAME, TABLE, MemberFolders, read_json, run, text
+from tests.support.studies.newer_studies import LATER, publish_later
+from tests.support.studies.parties import Parties
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("client", ["alder", "birch"])
+@pytest.mark.parametrize(
+    ("is_stated", "table", "told"),
+    [
+        (True, {}, "needs fedbucket 9.1.0"),
+        (False, {}, "newer version"),
+        (False, {"method": 9}, "newer version"),
+        (False, {"model": "later"}, "newer version"),
+    ],
+)
+def test_a_member_is_told_to_upgrade_and_its_refusal_reaches_the_parent(tmp_path, client, is_stated, table, told):
+    grove = MemberFolders(tmp_path)
+    first = grove.start()
+    digest = publish_later(grove, first, is_stated, **table)
+    refused = grove.approve(client, "later")
+    assert refused.exit_code == 1
+    assert all(words in text(refused) for words in (told, "upgrade", "--decline"))
+    assert run("approve", grove.file(client), "later", "--decline", "declined", "--yes").exit_code == 0
+    grove.sweep(client)
+    decision = find(grove.bucket, str(keys.Decision(LATER, client)), Decision)
+    assert (decision.answer, decision.settings_sha256) == ("declined", digest)
+    assert grove.approve(client, "first").exit_code == 0
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("is_declined", [False, True])
+def test_the_other_studies_and_commands_go_on(tmp_path, is_declined):
+    grove = MemberFolders(tmp_path)
+    first = grove.start(rounds=1)
+    publish_later(grove, first)
+    for client in ("alder", "birch"):
+        if is_declined:
+            run("approve", grove.file(client), "later", "--decline", "task", "--yes")
+        assert grove.approve(client, "first").exit_code == 0
+    for _ in range(first.total_rounds + 3):
+        run("parent", "run", grove.bucket.url, "--once")
+        assert run("client", "run", grove.file("alder"), "--once").exit_code == 0
+        grove.sweep("birch")  # raises if the function's sweep fails
+    assert exists(grove.bucket, str(keys.Finished(first.name)))
+    for client in ("alder", "birch"):
+        for command in (["studies"], ["check"], ["client", "prune", "--yes"], ["client", "evaluate"]):
+            result = run(*command, grove.file(client))
+            assert result.exit_code == 0, (command, result.output)
+        later = read_json("studies", grove.file(client))["studies"][1]
+        assert (later["state"], later["decision"]) == ("waiting", "declined (task)" if is_declined else "undecided")
+        assert "upgrade" in later["result"]
+
+
+@pytest.mark.lengthy
+def test_a_newer_study_of_other_members_is_not_mentioned(tmp_path, caplog):
+    grove = MemberFolders(tmp_path)
+    publish_later(grove, grove.start(), roster=("alder",))
+    assert LATER not in caplog.text
+    assert [each["federation"] for each in read_json("studies", grove.file("birch"))["studies"]] == ["grove.first"]
+
+
+def test_a_stated_version_binds_although_the_settings_can_be_read():
+    consortium = Consortium()
+    settings = consortium.settings()
+    propose(consortium.bucket, settings, model_file(settings, 0, FIRST), "9.1.0")
+    consortium.approve(settings)
+    for client in settings.roster:
+        relay.sweep(consortium.member(client))
+        assert not exists(consortium.bucket, str(keys.Decision(settings.name, client)))
+    with pytest.raises(UpgradeNeeded, match=r"9\.1\.0"):
+        open_study(consortium.bucket, settings)
+
+
+@pytest.mark.lengthy
+def test_start_and_status_name_the_parties_that_are_too_old_or_unknown(tmp_path, monkeypatch):
+    parties = Parties(tmp_path)
+    parties.invite(), parties.admit("lyon", "genoa", "porto")
+    parties.run("genoa", "client run client.toml --once")
+    with monkeypatch.context() as patch:
+        patch.setattr("fedbucket.exchange.heartbeats.__version__", "0.2.10")
+        parties.run("lyon", "client run client.toml --once")
+        parties.run("parent", f"parent run {parties.url} --once")
+    for output in (parties.parent("start federation.toml --purpose why"), parties.parent("status --study readmission")):
+        assert "must upgrade first: lyon (0.2.10) and the parent (0.2.10)" in output
+        assert "the version of porto is unknown" in output
+
+
+@pytest.mark.lengthy
+def test_start_asks_before_it_proposes_a_new_kind_of_study_to_functions_that_may_be_too_old(tmp_path, monkeypatch):
+    grove = MemberFolders(tmp_path)
+    grove.start(table={name: value for name, value in TABLE.items() if name != "holdout"})
+    entries = [entry.model_copy(update={"examples": 400}) for entry in grove.entries]
+    entries[0] = entries[0].model_copy(update={"inbox": "gs://alder"})
+    grove.bucket.create(str(keys.Members(NAME, 2)), Members(consortium=NAME, id=ID, members=tuple(entries)).to_bytes())
+    start = ("start", "--parent", grove.bucket.url, "--from", "first", "--name")
+    assert "unknown" not in text(run("status", grove.bucket.url, "--study", "first")), "0.2.0 reads this one"
+    newer = (*start, "newer", "--set", "table.noun=patient")
+    refused = run(*newer)
+    assert refused.exit_code == 1
+    assert "alder may still run 0.2.0" in text(refused)
+    monkeypatch.setattr("fedbucket.commands.start.is_interactive", lambda: True)
+    assert run(*newer, input="n").exit_code == 1
+    assert not exists(grove.bucket, str(keys.Settings("grove.newer")))
+    assert run(*newer, "--yes").exit_code == 0

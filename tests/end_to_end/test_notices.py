@@ -1,0 +1,163 @@
+"""A notice of every code reaches every output, whole."""
+
+import html
+import io
+import re
+from dataclasses import replace
+
+import docx
+import pytest
+
+from fedbucket import TableModel
+from fedbucket.commands import approve
+from fedbucket.commands.compare import in_words
+from fedbucket.commands.results import results_in_words
+from fedbucket.commands.start_text import format_proposal
+from fedbucket.console import member as member_pages
+from fedbucket.consortium import overview
+from fedbucket.consortium.local_checks import LocalChecks
+from fedbucket.consortium.preparation import PreparedStudy
+from fedbucket.exchange.notices import FOLDED_IN_RESULTS, FOLDED_ON_SHEET, SEVERITIES, Notice
+from fedbucket.report import page
+from fedbucket.report.bucket import read_bucket
+from fedbucket.report.compared import compare
+from fedbucket.report.reader import read_result, read_settings
+from fedbucket.report.recorded import Recorded
+from fedbucket.report.study_notices import list_study_notices
+from fedbucket.report.word import write_document
+from fedbucket.results.stored_notices import read_notices, store_notices
+from fedbucket.runs.folder import RunFolder
+from tests.support.studies.member_folders import PRIVACY, MemberFolders, run
+from tests.support.ui.visitor import COUNT, Visitor, finish
+
+pytestmark = pytest.mark.lengthy
+
+LONG = "and so on " * 20
+NOTICES = [
+    Notice(code, f"Sentence {code} {LONG}ends.", f"Detail {code} <b> {LONG}ends.", f"Remedy {code}.", (f"fix({code})",))
+    for code in SEVERITIES
+]
+
+
+def flatten(text):
+    return " ".join(text.split())
+
+
+def read_page(source):
+    """Return the text of a page that no fold hides."""
+    unfolded = re.sub(r"(?s)<details.*?</details>", " ", source)
+    return html.unescape(re.sub(r"<[^>]+>", " ", unfolded))
+
+
+@pytest.fixture(scope="module")
+def grove(tmp_path_factory):
+    grove = MemberFolders(tmp_path_factory.mktemp("notices"))
+    finish(grove, table=COUNT, rounds=1)
+    return grove
+
+
+@pytest.fixture(scope="module")
+def outputs(grove):
+    settings, client = grove.start("next"), grove.file("alder")
+    summary, rounds = read_bucket(grove.bucket, "grove.first")
+    summary |= store_notices(NOTICES)
+    word = docx.Document(io.BytesIO(write_document(read_result(summary, rounds), "study")))
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (approve, member_pages):
+            patch.setattr(module, "run_local_checks", lambda *_: LocalChecks(None, "fits", notices=NOTICES))
+        shown = {
+            "approve": run("approve", client, "next").stdout,
+            "console": read_page(Visitor(client).post("review", "grove.next").text),
+            "sheet": read_page(client.with_name("approval-grove.next.html").read_text()),
+            "start": "\n".join(format_proposal("Proposed", PreparedStudy(settings, tuple(NOTICES), None))),
+            "run": results_in_words(RunFolder(grove.root), summary),
+            "report": read_page(page.render(summary, rounds)),
+            "compare": in_words(compare(dict.fromkeys("ab", Recorded(summary, rounds, {})))),
+            "word": "\n".join(paragraph.text for paragraph in word.paragraphs),
+        }
+    return {name: flatten(text) for name, text in shown.items()}
+
+
+@pytest.mark.parametrize("output", ["approve", "console", "start", "run", "report", "word"])
+def test_every_code_is_shown_whole(outputs, output):
+    assert [each.code for each in NOTICES if f"{each} {each.snippet[0]}" not in outputs[output]] == []
+
+
+def test_a_comparison_names_the_run_of_every_notice(outputs):
+    assert [each.code for each in NOTICES if f"b: {each}" not in outputs["compare"]] == []
+
+
+def test_a_table_model_takes_its_warnings_as_text_too():
+    model = TableModel(None, "none", True, warnings=("Old.",), notices=(Notice("unfinished", "New."),))
+    assert replace(model, is_fitted=False).warnings == ("New.", "Old.")
+    assert [notice.code for notice in model.notices] == ["unfinished", "recorded"]
+
+
+def test_the_sheet_folds_only_the_details_that_have_a_reason(outputs):
+    sheet = outputs["sheet"]
+    assert [each.code for each in NOTICES if each.sentence not in sheet or each.remedy not in sheet] == []
+    assert {each.code for each in NOTICES if each.detail not in sheet} == set(FOLDED_ON_SHEET)
+
+
+def test_every_code_marks_its_study_in_both_overviews(grove, monkeypatch):
+    read_findings = overview.read_findings
+    monkeypatch.setattr(overview, "read_findings", lambda *given: replace(read_findings(*given), notices=NOTICES))
+    notes = [each.sentence.rstrip(".") for each in NOTICES if each.severity == "note"]
+    marks = [f"{len(NOTICES) - len(notes)} warnings", *notes]
+    for shown in (run("studies", grove.bucket.url).stdout, read_page(Visitor(grove.bucket.url).overview().text)):
+        assert [mark for mark in marks if mark not in flatten(shown)] == []
+    assert '<small class="warn">See ' in Visitor(grove.bucket.url).overview().text
+
+
+def test_a_sound_study_has_no_notice(grove):
+    assert read_result(*read_bucket(grove.bucket, "grove.first")).notices == ()
+
+
+def test_stored_notices_keep_their_type_and_those_of_other_versions_their_text():
+    assert read_notices(store_notices(NOTICES)) == tuple(NOTICES)
+    other = {"model_warnings": ["Old."], "notices": [{"code": "unheard-of", "sentence": "New."}]}
+    assert [notice.line for notice in read_notices(other)] == ["warning: New.", "warning: Old."]
+
+
+TASK = {
+    "model": "logistic",
+    "task": "classification",
+    "target": "sick",
+    "columns": {
+        "sick": {"kind": "category", "levels": ["no", "yes"]},
+        "smoker": {"kind": "category", "levels": ["no", "yes"]},
+    },
+}
+TERMS = {
+    "per-site": {"table": COUNT | {"per_site": True}},
+    "weak-epsilon": {"privacy": PRIVACY | {"epsilon": 11.0}},
+    "weak-fallback": {"privacy": PRIVACY | {"epsilon": 9.5}, "secure_aggregation": {}},
+    "no-collusion": {"secure_aggregation": {"colluding": 0}},
+    "open-metrics": {"table": TASK, "metrics": {"share": "open"}},
+}
+
+
+@pytest.mark.parametrize("code", TERMS)
+def test_what_a_review_says_about_the_terms_is_in_the_result_once(grove, code):
+    summary, rounds = read_bucket(grove.bucket, "grove.first")
+    summary["settings"] |= TERMS[code]
+    summary["settings"]["client"].append({"id": "cedar", "examples": 100})
+    summary["settings"]["round"]["quorum"] = 3
+    reviewed = {notice.code for notice in list_study_notices(read_settings(summary))}
+    reported = [notice.code for notice in read_result(summary, rounds).notices]
+    assert code in reviewed
+    assert reviewed - FOLDED_IN_RESULTS.keys() <= set(reported)
+    assert reported.count(code) == (0 if code == "weak-fallback" else 1)  # the privacy line has that ε
+
+
+def test_noise_that_drowns_a_task_is_shown_from_its_proposal_to_its_report(tmp_path):
+    grove = MemberFolders(tmp_path)
+    grove.start(privacy=PRIVACY | {"epsilon": 0.001}, rounds=1, table=TASK)
+    assert "warning on its terms" in flatten(run("studies", grove.bucket.url).stdout)
+    for entry in grove.entries:
+        assert "Nothing will be learned" in flatten(grove.approve(entry.id).stdout)
+    grove.sweep("birch")
+    grove.step(3)
+    assert "warning in the report" in flatten(run("studies", grove.bucket.url).stdout)
+    assert "warning in the report" in flatten(read_page(Visitor(grove.bucket.url).overview().text))
+    assert "almost only noise" in read_page(page.render(*read_bucket(grove.bucket, "grove.first")))

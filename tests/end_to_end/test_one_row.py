@@ -1,0 +1,149 @@
+"""Under differential privacy, one row decides neither whether a member takes part nor more than one set of sums."""
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+import pytest
+from hypothesis import HealthCheck, given, reject, settings
+from hypothesis import strategies as st
+
+from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.commands.join import check_data
+from fedbucket.consortium.joining import Draft
+from fedbucket.exchange.errors import PrivacyError, SettingsError
+from fedbucket.exchange.invitations import Invitation
+from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.exchange.settings import Agreement, ClientSettings
+from fedbucket.exchange.statement import privacy_statement
+from fedbucket.exchange.sums import SUM
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.site import SiteAccess
+from fedbucket.learners.sums.learner import Study, run_in_memory
+from fedbucket.learners.sums.plans import learner_for
+from fedbucket.operations.start import describe_noise_level, first_table_model
+from fedbucket.operations.table_check import check_table
+from fedbucket.tables.columns import Split, read_split
+from fedbucket.tables.fitness import assess
+from tests.support.data.tables import NUMERIC, patients, schema, table_of, table_settings
+from tests.support.studies.extreme_studies import ORDINARY, PRIVATE_SUM_MODELS, WARD, extra_rows, studies, write_rows
+
+
+def open_site(study, path):
+    client = ClientSettings(id="a", data=str(path))
+    return kind_of(study).open_site(SiteAccess(client, path.parent))
+
+
+def fits(study, path):
+    site = open_site(study, path)
+    return check_table(assess(path, study.table, is_private=True), site.access.client, study, site)["fits"]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("model", PRIVATE_SUM_MODELS)
+@settings(max_examples=20, deadline=None, suppress_health_check=list(HealthCheck))
+@given(data=st.data(), extra=extra_rows, seed=st.integers(0, 99))
+def test_an_accepted_study_is_answered_with_and_without_any_row(model, data, extra, seed):
+    try:
+        study = table_settings(examples=30, **data.draw(studies(model)))
+        describe_noise_level(study, first_table_model(study))
+    except (SettingsError, PrivacyError):
+        reject()
+    learner, generator = kind_of(study).learner, np.random.default_rng(seed)
+    with np.errstate(all="ignore"):
+        states = list(honest_states(learner, made_up_rows(study.table, 30, generator)))
+    with TemporaryDirectory() as folder:
+        paths = [write_rows(Path(folder, f"{n}.csv"), rows) for n, rows in enumerate([ORDINARY, [*ORDINARY, extra]])]
+        assert fits(study, paths[0]) == fits(study, paths[1])
+        sites = [open_site(study, path) for path in paths]
+        for round_, honest in enumerate(states):
+            mechanism, state = mechanism_of(study, "a", round_), layout.dump(hostile_state(honest, generator), {})
+            assignment = Assignment(Agreement(federation="study", task="table"), study, round_, state, mechanism, None)
+            without, with_ = (site.update(assignment).difference for site in sites)
+            same_person = study.protects_persons and extra[4] == "p0"  # that person is replaced, not added
+            assert np.linalg.norm(with_[SUM] - without[SUM]) <= 1 + same_person
+            assert np.isfinite(mechanism.release(with_, generator.standard_normal)[0][SUM]).all()
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        NUMERIC | {"range": [-1e308, 1e308]},
+        NUMERIC | {"range": [0, 1e-300]},
+        NUMERIC | {"centre": 0, "scale": 1e-300},
+        NUMERIC | {"missing": 1e300},
+        {"kind": "date", "format": "%Y %d %d"},
+        {"kind": "date", "format": "%Q"},
+    ],
+)
+def test_a_number_or_format_that_could_fail_on_a_row_is_refused(column):
+    with pytest.raises(SettingsError, match=r"table\.columns\.x"):
+        table_settings(table=schema({"x": column}))
+
+
+def test_a_row_that_cannot_be_computed_counts_as_zero(monkeypatch):
+    learner = learner_for(Study(table_of({"age": NUMERIC}), 2, 100, 1.0))
+    rows, sound = made_up_rows(learner.study.table, 21, np.random.default_rng(0)), learner.sum_rows
+    others, state = rows.take(np.arange(21) != 13), learner.initial_state()
+    expected = learner.row_sum(0, state, Split(others, others))
+    spoiled = lambda own: np.nan if rows.values["age"][13] in own.values["age"] else 0  # noqa: E731
+    monkeypatch.setattr(learner, "sum_rows", lambda round_, state, own: sound(round_, state, own) + spoiled(own))
+    np.testing.assert_allclose(learner.row_sum(0, state, Split(rows, rows)), expected)
+
+
+def test_a_card_does_not_show_who_meets_the_criteria(tmp_path):
+    study = table_settings(table=schema({"age": NUMERIC}, include={"age": {"at_least": 97.0}}))
+    invitation = Invitation(consortium="grove", id="1" * 64, parent="gs://p", table=study.table, privacy=study.privacy)
+    declared = set()
+    for rows in (ORDINARY, [*ORDINARY, [97, *ORDINARY[0][1:]]]):
+        write_rows(tmp_path / "rows.csv", rows)
+        declared.add(check_data(Draft(tmp_path / "client.toml", 'id = "a"\ndata = "rows.csv"'), invitation, None)[1])
+    assert declared == {30}
+
+
+def test_a_class_that_is_spelled_otherwise_is_still_refused(tmp_path):
+    rows = [[*row[:-1], "sick" if row[-1] else "0"] for row in ORDINARY * 3]
+    assert not fits(table_settings(table=schema({"age": NUMERIC})), write_rows(tmp_path / "rows.csv", rows))
+
+
+@pytest.mark.parametrize(("holdout", "is_stable"), [("inputs", True), ("divided", False)])
+def test_a_row_keeps_its_set_while_other_rows_come_and_go(tmp_path, holdout, is_stable):
+    table, generator = table_of({"age": NUMERIC}, holdout=holdout), np.random.default_rng(0)
+    sets = {age: set() for age in range(12)}
+
+    def sizes(rows):
+        return np.array([*map(len, read_split(write_rows(tmp_path / "rows.csv", rows, ["age", "y"]), table))])
+
+    for _ in range(8):
+        others = generator.integers([12, 2], size=(generator.integers(60), 2)).tolist()
+        without = sizes([[99, 0], *others])
+        for age, found in sets.items():
+            found.add(tuple(sizes([[99, 0], [age, generator.integers(2)], *others]) - without))
+    assert set().union(*sets.values()) == {(1, 0), (0, 1)}
+    assert all(len(found) == 1 for found in sets.values()) == is_stable
+
+
+@pytest.mark.parametrize(
+    ("inputs", "holdout", "condition"),
+    [({"age": NUMERIC}, "inputs", "inputs corrected"), ({"ward": WARD}, "secret", "while identical rows arrive")],
+)
+def test_the_statement_names_what_can_move_a_row(inputs, holdout, condition):
+    assert condition in str(privacy_statement(table_settings(table=schema(inputs, holdout=holdout))))
+
+
+def test_no_category_is_held_out_as_a_whole(tmp_path):
+    study = table_settings(table=schema({"ward": WARD}, holdout="inputs"))
+    assert len(read_split(write_rows(tmp_path / "rows.csv", ORDINARY), study.table).training) == len(ORDINARY)
+    assert kind_of(study).describe().notices[-1].code == "no-evaluation"
+
+
+@pytest.mark.parametrize(("inputs", "is_warned"), [({"age": NUMERIC}, True), ({"age": NUMERIC, "ph": NUMERIC}, False)])
+def test_an_evaluation_on_whole_groups_of_rows_says_so(inputs, is_warned):
+    study, generator = table_settings(table=schema(inputs, holdout="inputs")), np.random.default_rng(0)
+    kind = kind_of(study)
+    state = run_in_memory(kind.learner, Split(patients(2400, generator), patients(600, generator)))
+    model = kind.load(TableModelFile(study.table, state, ""), "test")
+    assert any("held out together" in warning for warning in model.warnings) == is_warned

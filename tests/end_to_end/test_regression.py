@@ -1,0 +1,282 @@
+"""Regression and survival studies from site files to published results, through the commands."""
+
+import csv
+import json
+from pathlib import Path
+
+import click
+import numpy as np
+import pandas as pd
+import pytest
+import statsmodels.api as sm
+import statsmodels.formula.api as smf
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+from fedbucket.exchange.settings import read_federation
+from fedbucket.learners.kinds import kind_of
+from fedbucket.local.simulator import Simulator
+from tests.support.learners.regression import TERMS, assert_equals_reference, pool, simulate_sites, write_sites
+
+GLM = ["--model", "glm", "--target", "y", "--reference", "stage=1", "--no-site-effects"]
+SURVIVAL = ["--time", "years", "--event", "y"]
+RUN = ["run", "study/federation.toml"]
+
+
+@pytest.fixture
+def cli(tmp_path, monkeypatch):
+    """Run a command in an empty folder, and return its output."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
+    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+
+    def run(*arguments, status=0):
+        done = CliRunner().invoke(main, [str(argument) for argument in arguments])
+        assert done.exit_code == status, f"{done.output}\n{done.exception!r}"
+        return done.stdout if status == 0 else done.output
+
+    return run
+
+
+def new(cli, frame, *options, status=0):
+    return cli("new", "study", *options, "--from", *write_sites(Path(), frame), status=status)
+
+
+def test_masked_exact_sums_equal_statsmodels_with_columns_near_1e9_and_1e_minus_6(cli):
+    frame = pool(simulate_sites("binomial"))
+    frame = frame.assign(age=1e9 + 1e7 * frame["age"], creatinine=1e-6 * frame["creatinine"])
+    assert "can reconstruct" in new(cli, frame, *GLM, "--no-privacy", "--reference", "stage=2")
+    results = json.loads(cli(*RUN, "--json"))["regression"]
+    assert list(Path("runs/study").rglob("*unmask*")), "the run was masked"
+
+    rescaled = frame.assign(age=frame["age"] / 1e9, creatinine=frame["creatinine"] * 1e6)
+    rescaled["stage"] = pd.Categorical(frame["stage"], ["2", "1", "3"])
+    for each in results["coefficients"]:
+        factor = {"age": 1e9, "creatinine": 1e-6}.get(each["term"], 1)
+        each.update(estimate=each["estimate"] * factor, standard_error=each["standard_error"] * factor)
+    reference = smf.glm(f"y ~ {TERMS}", rescaled, family=sm.families.Binomial()).fit(tol=1e-13)
+    assert_equals_reference(results["coefficients"], reference)
+    cli("verify", "runs/study")
+
+
+def test_terminal_page_and_export_give_the_same_odds_ratio(cli):
+    frame = pool(simulate_sites("binomial"))
+    new(cli, frame, *GLM, "--no-privacy")
+    printed = cli(*RUN)
+    cli("export", "study", "--to", "csv", "--out", "out")
+    with Path("out/coefficients.csv").open(encoding="utf-8-sig") as file:
+        exported = {row["term"]: row for row in csv.DictReader(file)}
+    reference = smf.logit(f"y ~ {TERMS}", frame).fit(disp=False)
+    ratio, interval = np.exp(reference.params["C(stage)[T.3]"]), np.exp(reference.conf_int().loc["C(stage)[T.3]"])
+    found = [float(exported["stage: 3"][field]) for field in ("ratio", "ratio_low", "ratio_high")]
+    assert found == pytest.approx([ratio, *interval])
+    assert "Odds ratio (95" in printed
+    for text in (cli(*RUN, "--verbose"), Path("runs/study/report.html").read_text(encoding="utf-8")):
+        assert f"{ratio:.2f}" in text
+        assert "Missing values" in text
+        assert "can disclose individuals" in text
+
+    cli("predict", "study", "site0.csv", "--out", "risks.csv")
+    np.testing.assert_allclose(pd.read_csv("risks.csv")["probability_1"], reference.predict()[:300], atol=1e-5)
+
+
+def test_results_are_printed_before_the_page_and_survive_a_fault_in_it(cli, monkeypatch, caplog):
+    def fail(*_):
+        click.echo("drawing the page")
+        raise ZeroDivisionError
+
+    monkeypatch.setattr("fedbucket.report.page.render", fail)
+    new(cli, pool(simulate_sites("binomial")), *GLM, "--no-privacy")
+    before, drawing, _ = cli(*RUN).partition("drawing the page")
+    assert drawing
+    assert "odds ratio" in before
+    assert "report.html was not written" in caplog.text
+
+
+def test_an_exact_fit_that_converges_early_gets_its_page_with_a_test_set(cli):
+    new(cli, pool(simulate_sites("binomial")), *GLM, "--no-privacy")
+    Path("study/local.toml").write_text('test = "../site0.csv"\n')
+    cli(*RUN)
+    assert "log_loss by round" in Path("runs/study/report.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("privacy", [["--no-privacy"], pytest.param([], marks=pytest.mark.lengthy)])
+def test_site_effects_remove_the_confounding_by_site(cli, privacy):
+    treated = np.repeat([1, 0, 1, 0], [600, 2400, 2400, 600])
+    site = np.repeat([0, 1], 3000)
+    frame = pd.DataFrame({"site": site, "treated": treated, "y": (np.arange(6000) % 10 < 1 + 3 * site) * 1})
+    assert "each site's size" in new(cli, frame, "--model", "glm", "--target", "y", *privacy)
+    results = json.loads(cli(*RUN, "--json"))["regression"]
+    ratios = {each["term"]: each["ratio"] for each in results["coefficients"]}
+    assert 1 / 1.7 < ratios["treated: 1"] < 1.7, "unadjusted, it is 2.7"
+    assert 6 / 1.7 < ratios["site: site1"] < 6 * 1.7
+    assert not any("not adjusted" in note for note in results["notes"])
+    assert ", adjusted for site." in Path("runs/study/report.html").read_text()
+    cli("predict", "study", "site1.csv", "--client", "study/clients/site1.toml", "--out", "risks.csv")
+    assert pd.read_csv("risks.csv")["probability_1"].mean() == pytest.approx(0.4, abs=0.06)
+
+
+def test_a_criterion_needs_no_input_and_a_logarithm_is_one(cli):
+    frame = pool(simulate_sites("binomial"))
+    options = ["--input", "log(weight)", "--input", "sex", "--include", "age >= 50", "--robust", "--no-privacy"]
+    assert "does not adjust for site" in new(
+        cli, frame, "--model", "glm", "--target", "y", "--no-site-effects", *options
+    )
+    results = json.loads(cli(*RUN, "--json"))["regression"]
+    adults = frame.query("age >= 50").assign(logged=lambda rows: np.log(rows["weight"]))
+    reference = smf.glm("y ~ logged + C(sex)", adults, family=sm.families.Binomial()).fit(cov_type="HC0", tol=1e-13)
+    found = [each | {"term": each["term"].replace("log(weight)", "logged")} for each in results["coefficients"]]
+    assert_equals_reference(found, reference)
+    assert results["aic"] == pytest.approx(reference.aic)
+    assert any("Sites are not adjusted for" in note for note in results["notes"])
+    Path("new.csv").write_text("weight,sex\n80,f\n0,f\n")
+    cli("predict", "study", "new.csv", "--out", "risks.csv")
+    assert pd.read_csv("risks.csv")["prediction"].isna().tolist() == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("columns", "options"),
+    [(["years", "y"], ["--no-privacy"]), (["years", "y", "age", "sex"], ["--input", "", "--group", "sex"])],
+)
+def test_survival_curves_need_no_input(cli, columns, options):
+    frame = pool(simulate_sites("survival", (1500, 1500)))
+    new(cli, frame[["site", *columns]], *SURVIVAL, *options)
+    summary = json.loads(cli(*RUN, "--json"))
+    assert (summary["exit_status"], summary["regression"]["coefficients"]) == (0, [])
+    assert len(summary["regression"]["curves"]) >= 4
+    for point in summary["regression"]["curves"]:
+        rows = frame[frame["sex"] == point["group"]] if point["group"] else frame
+        exact = sm.SurvfuncRight(rows["years"], rows["y"])
+        expected = exact.surv_prob[np.searchsorted(exact.surv_times, point["time"]) - 1]
+        assert point["survival"] == pytest.approx(expected, abs=0.06 if point["group"] else 0.01)
+    assert "event-free survival over time" in Path("runs/study/report.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize(("rows", "warns"), [(150, True), (3000, False)])
+def test_new_warns_if_the_declared_rows_are_likely_too_few_for_intervals(cli, rows, warns):
+    printed = " ".join(new(cli, pool(simulate_sites("binomial", [rows] * 3)), *GLM, "--no-secure-aggregation").split())
+    assert ("likely to be withheld with 450" in printed) == warns
+    assert ("secure aggregation with all sites required" in printed) == warns
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "name"), [("binomial", GLM, "Logistic regression"), ("survival", SURVIVAL, "Survival analysis")]
+)
+def test_a_review_names_the_method_as_new_does(cli, kind, options, name):
+    assert name in new(cli, pool(simulate_sites(kind)), *options)
+    assert kind_of(read_federation(Path("study/federation.toml"))).describe().model.startswith(f"{name} of ")
+
+
+def test_new_points_out_numbers_that_may_be_codes(cli):
+    assert "if they are codes, pass --reference stage=1" in new(cli, pool(simulate_sites("survival")), *SURVIVAL)
+
+
+@pytest.mark.parametrize("option", [["--reference", "stage=1"], ["--group", "stage"]])
+def test_a_numeric_code_that_few_patients_have_is_not_published(cli, option):
+    frame = pool(simulate_sites("survival"))
+    frame.loc[7, "stage"] = "7"
+    new(cli, frame, *SURVIVAL, *option)
+    assert read_federation(Path("study/federation.toml")).table.columns["stage"].levels == ("1", "2", "3")
+
+
+def test_separation_fails_the_run_and_its_model_does_not_predict(cli):
+    frame = pool(simulate_sites("binomial"))
+    new(cli, frame.assign(y=np.where(frame["stage"] == "3", 0, frame["y"])), *GLM, "--no-privacy")
+    printed = cli(*RUN, status=1)
+    assert "Separation: the coefficients of stage: 3" in printed
+    assert "odds ratio" not in printed.lower()
+    assert "has no estimates" in cli("predict", "study", "site0.csv", status=1)
+
+
+def test_a_cox_model_predicts_risks_from_the_sites_own_baseline(cli):
+    frame = pool(simulate_sites("survival", (600, 600)))
+    frame["years"] *= np.where(frame["site"] == 1, 3, 1)
+    new(cli, frame, *SURVIVAL, "--no-privacy")
+    cli(*RUN)
+    assert "--client" in cli("predict", "study", "site0.csv", "--horizon", 3, status=1)
+    for site, rows in frame.groupby("site"):
+        client = ["--client", f"study/clients/site{site}.toml", "--out", out := f"risks{site}.csv"]
+        cli("predict", "study", f"site{site}.csv", "--horizon", 3, *client)
+        observed = sm.SurvfuncRight(rows["years"], rows["y"])
+        expected = 1 - observed.surv_prob[np.searchsorted(observed.surv_times, 3) - 1]
+        assert pd.read_csv(out)["risk"].mean() == pytest.approx(expected, abs=0.02)
+
+
+@pytest.mark.lengthy
+def test_a_private_survival_study_gives_hazard_ratios_curves_and_risks(cli):
+    new(cli, pool(simulate_sites("survival", (3000, 3000))), *SURVIVAL, "--group", "stage")
+    results = json.loads(cli(*RUN, "--json"))["regression"]
+    stage = next(each for each in results["coefficients"] if each["term"] == "stage: 3")
+    assert stage["ratio_low"] < stage["ratio"] == pytest.approx(np.exp(0.9), rel=0.6)
+    assert {point["group"] for point in results["curves"]} == {"1", "2", "3"}
+    assert "stage: 1" in Path("runs/study/report.html").read_text(encoding="utf-8").partition("survival without")[2]
+    assert "include the privacy noise" in " ".join(results["notes"])
+    cli("predict", "study", "site0.csv", "--horizon", 3, "--out", "risks.csv")
+    assert 0.2 < pd.read_csv("risks.csv")["risk"].mean() < 0.35
+    assert "horizon" in cli("predict", "study", "site0.csv", "--horizon", 99, status=1)
+
+
+@pytest.mark.parametrize(
+    ("column", "value", "in_new", "in_check"),
+    [("years", -1.5, "from 0 on in 'years', got '-1.5'", "negative"), ("y", 9, "'0', '1', '9'", "unknown event codes")],
+)
+def test_negative_times_and_unknown_event_codes_are_refused(cli, column, value, in_new, in_check):
+    frame = pool(simulate_sites("survival"))
+    spoiled = frame.copy()
+    spoiled.loc[7, column] = value
+    assert in_new in new(cli, spoiled, *SURVIVAL, status=1)
+    new(cli, frame, *SURVIVAL)
+    write_sites(Path(), spoiled)
+    assert in_check in cli(*RUN, status=1)
+
+
+@pytest.mark.parametrize(
+    ("options", "status", "expected"),
+    [
+        (["--time", "years"], 2, "--event: is missing"),
+        (["--model", "logistic", "--target", "y", "--include", "age >= 18"], 1, "--include: the logistic"),
+        (["--ridge", 1], 2, "--ridge needs --model glm"),
+        (["--time", "yrs", "--event", "y"], 1, "expected a column of every table, got 'yrs'"),
+        (["--model", "glm", "--target", "age"], 1, "--bounds LOW HIGH"),
+        ([*GLM, "--reference", "stage=7"], 1, "expected one of its levels, got '7'"),
+        ([*GLM[:4], "--input", "log(sex)"], 1, "log(sex) expects a numeric column"),
+        ([*GLM[:4], "--input", "log(height)"], 1, "'height' cannot be an input"),
+        ([*GLM[:4], "--input", ""], 1, "expected at least one"),
+        ([*SURVIVAL, "--input", "", "--site-effects"], 1, "needs an input"),
+        ([*SURVIVAL, "--group", "age"], 1, "--group"),
+    ],
+)
+def test_new_names_the_option_to_correct_and_writes_nothing(cli, options, status, expected):
+    assert expected in new(cli, pool(simulate_sites("survival")), *options, status=status)
+    assert not Path("study/federation.toml").exists()
+
+
+def rare_events(rate):
+    random = np.random.default_rng(0)
+    inputs = {name: random.integers(2, size=3500) for name in ("urban", "smoker", "site")}
+    return pd.DataFrame(inputs | {"age": random.integers(18, 45, 3500), "y": (np.arange(3500) < 3500 * rate) * 1})
+
+
+def test_the_forecast_takes_the_event_rate_of_the_files_and_keeps_it_out_of_the_draft(cli):
+    printed = " ".join(new(cli, rare_events(0.012), *GLM[:4]).split())
+    assert "likely to be withheld" in printed
+    assert "if 1.2 % have the outcome" in printed
+    draft = Path("study/federation.toml").read_text(encoding="utf-8")
+    assert not any(text in draft for text in ("0.012", "event_rate", "1.2"))
+    assert "if the other sites have the event rate of this table" in cli("check", "study/clients/site0.toml")
+    start = ["start", "study/federation.toml", "--task", "table", "--parent", Path("bucket").resolve().as_uri()]
+    assert "times as wide" in " ".join(cli(*start).split())
+    assert "likely to be withheld" in " ".join(cli(*start, "--event-rate", 0.012).split())
+
+
+@pytest.mark.parametrize(("options", "expected"), [((), "times as wide"), (("--event-rate", 0.01), "be withheld")])
+def test_a_stated_event_rate_replaces_that_of_the_files(cli, options, expected):
+    assert expected in " ".join(new(cli, rare_events(0.3), *GLM[:4], *options).split())
+
+
+@pytest.mark.parametrize("options", [(), ("--input", "age", "--input", "language")])
+def test_an_input_without_a_term_removes_no_row(cli, options):
+    frame = rare_events(0.3).assign(language=[f"rare{row % 6}" if row < 60 else "english" for row in range(3500)])
+    assert "yields no term" in " ".join(new(cli, frame, *GLM[:4], "--no-privacy", *options).split())
+    assert "language" in read_federation(Path("study/federation.toml")).table.ignore
+    assert json.loads(cli("check", "study/clients/site0.toml", "--json"))["usable_rows"] == (frame["site"] == 0).sum()

@@ -1,0 +1,93 @@
+"""A regression as a consortium's study: its method, quorum, site effects and forecast."""
+
+import pytest
+
+from fedbucket.exchange.public import read_settings
+from tests.support.studies.parties import DRAFT, Parties
+
+pytestmark = pytest.mark.lengthy
+
+FIRST = "start federation.toml --purpose Audit"
+PRIVATE = DRAFT.replace('model = "additive"', 'model = "glm"\n[table.glm]\nfamily = "binomial"').replace(
+    "rounds = 2", "rounds = 12"
+)
+EXACT = PRIVATE[: PRIVATE.index("mechanism")] + 'mechanism = "none"\n' + PRIVATE[PRIVATE.index("[table]") :]
+SITES = "--set table.glm.site_effects=true"
+
+
+def consortium(folder, draft):
+    parties = Parties(folder)
+    (folder / "parent" / "federation.toml").write_text(draft)
+    parties.invite()
+    parties.admit("basel", "genoa", "lyon", "porto")
+    return parties
+
+
+def study(parties, name="readmission"):
+    return read_settings(parties.store, f"cardio.{name}")
+
+
+def test_a_new_study_of_an_earlier_draft_gets_the_new_method_and_a_forecast(tmp_path):
+    parties = consortium(tmp_path, PRIVATE)
+    printed = parties.parent(f"{FIRST} --set privacy.epsilon=1")
+    assert (study(parties).table.glm.version, study(parties).rounds) == (2, 25)
+    assert "Intervals are likely to be withheld" in printed
+    assert "secure aggregation with all sites required" in printed
+    assert "method of version 1" in parties.parent(f"{FIRST} --name old --set table.glm.version=1")
+    assert (study(parties, "old").table.glm.version, study(parties, "old").rounds) == (1, 12)
+
+
+@pytest.mark.parametrize(
+    ("draft", "options", "quorum"),
+    [
+        (EXACT, "", 4),
+        (EXACT, "--no-secure-aggregation", 4),
+        (EXACT, "--set round.quorum=3", 3),
+        (EXACT.replace("quorum = 2", "quorum = 1"), "--no-secure-aggregation", 1),
+    ],
+    ids=["default", "unmasked", "set", "lowered in the draft"],
+)
+def test_an_exact_regression_needs_all_sites_unless_the_user_chooses_otherwise(tmp_path, draft, options, quorum):
+    parties = consortium(tmp_path, draft)
+    parties.parent(f"{FIRST} {options}")
+    parties.parent("start --from readmission --name next --allow-weaker")
+    assert (study(parties).round.quorum, study(parties, "next").round.quorum) == (quorum, 4)
+
+
+def test_start_gives_up_version_4_for_an_older_member_unless_it_is_set(tmp_path, monkeypatch):
+    parties = consortium(tmp_path, EXACT)
+
+    def start(name, options=""):
+        output = parties.parent(f"{FIRST} --name {name} --set table.glm.site_effects=auto {options}")
+        return output, study(parties, name).table.glm
+
+    assert start("current")[1].version == 4
+    with monkeypatch.context() as patch:
+        patch.setattr("fedbucket.exchange.heartbeats.__version__", "0.3.0")
+        parties.run("lyon", "client run client.toml --once")
+    output, glm = start("reduced")
+    assert (glm.version, len(glm.site_effects)) == (2, 4)
+    assert "inseparable from site, which lyon (0.3.0) cannot run" in output
+    output, glm = start("insisted", "--set table.glm.version=4 --yes")
+    assert glm.version == 4
+    assert "must upgrade first: lyon (0.3.0)" in output
+
+
+def test_site_effects_follow_the_roster_and_the_review_says_what_they_reveal(tmp_path):
+    parties = consortium(tmp_path, PRIVATE)
+    parties.parent(FIRST)
+    derived = f"start --from readmission --name sites {SITES} --set client.lyon.examples=900"
+    assert "site effects reveal" in parties.parent(derived, 1)
+    parties.parent(f"{derived} --allow-weaker")
+    assert study(parties, "sites").table.glm.site_effects == ("lyon", "basel", "genoa", "porto")
+    review = parties.run("basel", f"approve client.toml sites --yes --fingerprint {parties.members.fingerprint}")
+    assert "each site's size, outcome rate and input means visible, with noise" in review
+    parties.parent("start --from sites --name fewer --without lyon --allow-weaker")
+    assert sorted(study(parties, "fewer").table.glm.site_effects) == ["basel", "genoa", "porto"]
+
+
+def test_a_federation_whose_site_effects_miss_a_client_is_refused(tmp_path):
+    parties = Parties(tmp_path)
+    draft = PRIVATE.replace("[table.glm]", '[table.glm]\nversion = 2\nsite_effects = ["pilot"]')
+    (tmp_path / "parent" / "federation.toml").write_text(draft)
+    assert "every client (pilot, pilot-2)" in parties.parent("start federation.toml --task table", 1)

@@ -1,0 +1,135 @@
+"""The commands around a study, on tables that count as large."""
+
+import gc
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from click.testing import CliRunner
+
+from fedbucket.commands import check, client_personalize, new, predict, run
+from fedbucket.consortium import local_checks
+from fedbucket.exchange.settings import read_client, read_federation
+from fedbucket.tables import parsing
+from tests.support.data.blocks import visits, write_parts
+from tests.support.data.streaming import use_tiny_limits
+from tests.support.studies.parties import DRAFT, Parties, write_table
+
+COX = "--time months --event y=1 --no-privacy"
+
+
+def invoke(module, arguments, status=0):
+    result = CliRunner().invoke(module.command, arguments.split(), catch_exceptions=False)
+    assert result.exit_code == status, result.output
+    return " ".join(result.output.split())
+
+
+@pytest.fixture(autouse=True)
+def frame(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rows = visits().drop(columns="rare").rename(columns={"id": "patient_id"}).sort_values("y")
+    rows.loc[(rows.y == "1") & (rows.index % 3 == 0), ["age", "risk"]] = np.nan
+    rows["clinic"] = np.where(rows.index % 50 == 0, "", np.where(rows.index % 2, "north", "south"))
+    rows["diet"] = np.where(rows.index % 3, "plain", 'low "salt", soft')
+    rows.to_csv("all.csv", index=False)
+    write_parts(Path("parts"), rows)
+    return rows
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "all.csv --target y",
+        "parts --target y --site-column clinic",
+        "all.csv --target y --site-column clinic --model glm --no-privacy",
+        "all.csv --time months --event y=1",
+        "all.csv --validate-column risk --event y=1",
+    ],
+)
+def test_new_proposes_and_warns_as_it_does_in_memory(options, monkeypatch, tmp_path):
+    printed = invoke(new, f"study --from {options}")
+    expected = read_federation(Path("study/federation.toml"))
+    shutil.rmtree("study")
+    use_tiny_limits(monkeypatch, tmp_path)
+    streamed = invoke(new, f"study --from {options}")
+    assert read_federation(Path("study/federation.toml")) == expected
+    assert [sentence for sentence in printed.split(". ") if sentence not in streamed] == []
+    assert ("rest on a sample" in streamed) == expected.table.is_regression
+
+
+@pytest.mark.parametrize("source", ["all.csv", "parts"])
+def test_dealing_keeps_every_row_and_each_person_at_one_site(source, frame, monkeypatch, tmp_path):
+    scratch = use_tiny_limits(monkeypatch, tmp_path)
+    invoke(new, f"study --from {source} --target y --sites 2")
+    files = sorted(Path("study/data").glob("site-*"))
+    sites = [pd.read_parquet(file) if file.is_dir() else pd.read_csv(file) for file in files]
+    assert sorted(pd.concat(sites)[["months", "diet"]].values.tolist()) == sorted(
+        frame[["months", "diet"]].values.tolist()
+    )
+    assert set.intersection(*(set(site.patient_id.dropna().str.lower()) for site in sites)) <= {""}
+    assert not any(file.stat().st_mode & 0o077 for file in files)
+    assert read_client(Path("study/clients/site-1.toml")).person == "patient_id"
+    gc.collect()
+    assert not list(scratch.iterdir())
+
+
+def test_one_negative_time_is_refused_although_the_column_is_sampled(monkeypatch, tmp_path):
+    use_tiny_limits(monkeypatch, tmp_path)
+    rows = np.arange(20_000)
+    pd.DataFrame({"months": np.where(rows == 17_001, -1, rows / 8), "x": rows % 7, "y": rows % 2}).to_csv("times.csv")
+    assert "(1 rows)" in invoke(new, f"study --from times.csv {COX}", 1)
+
+
+def test_exact_cox_warns_of_memory_and_is_refused_beyond_it(monkeypatch, tmp_path):
+    use_tiny_limits(monkeypatch, tmp_path)
+    assert "whole table in memory" in invoke(new, f"study --from all.csv {COX}")
+    assert "whole table in memory" in invoke(check, "study/clients/all.toml")
+    monkeypatch.setattr(parsing, "MAX_VALUES", 4000)
+    assert "all rows in memory" in invoke(check, "study/clients/all.toml", 1)
+    assert "all rows in memory" in invoke(new, f"other --from all.csv {COX}", 1)
+    assert not Path("other").exists()
+
+
+@pytest.mark.lengthy
+def test_predictions_cover_every_row_and_personalisation_names_its_sample(frame, monkeypatch, tmp_path):
+    invoke(new, "study --from all.csv --target y --no-privacy")
+    invoke(run, "study/federation.toml --simulate --no-baselines")
+    invoke(predict, "runs/study all.csv --out whole.csv")
+    use_tiny_limits(monkeypatch, tmp_path)
+    invoke(predict, "runs/study all.csv --out streamed.csv")
+    pd.testing.assert_frame_equal(pd.read_csv("streamed.csv"), pd.read_csv("whole.csv"))
+    result = json.loads(invoke(client_personalize, "study/clients/all.toml --json"))
+    assert result["refitted_rows"] < len(frame) * 0.6
+    assert [notice["code"] for notice in result["notices"]] == ["sampled-baselines"]
+
+
+@pytest.mark.lengthy
+def test_a_member_learns_before_approval_what_its_table_is_too_large_for(monkeypatch, tmp_path):
+    use_tiny_limits(monkeypatch, tmp_path)
+    parties = Parties(tmp_path / "parties")
+    write_table(parties.root / "lyon/rows.csv", "lyon", rows=2000)
+    rows = pd.read_csv(parties.root / "lyon/rows.csv")
+    for client, size in {"lyon": 2000, "genoa": 150}.items():
+        (parties.root / client).mkdir(exist_ok=True)
+        rows.assign(age=rows.index % 60)[:size].to_csv(parties.root / client / "rows.csv", index=False)
+    (parties.root / "parent/federation.toml").write_text(DRAFT.replace("days =", 'age = { kind = "numeric" }\ndays ='))
+    parties.invite()
+    parties.admit("genoa", "lyon")
+    parties.parent("start federation.toml --purpose Audit")
+    parties.run("parent", "new cox --from ../genoa/rows.csv --time days --event readmitted=yes --no-privacy")
+    parties.parent("start cox/federation.toml --purpose Audit --allow-weaker")
+
+    def review(study):
+        printed = parties.run("lyon", f"approve client.toml {study} --json", 1)  # nothing is confirmed
+        return json.JSONDecoder().raw_decode(printed)[0]["checks"]
+
+    assert "whole table in memory" in str(review("cox")["concerns"])
+    monkeypatch.setattr(parsing, "MAX_VALUES", 3000)
+    assert review("cox")["data"] == "unfit"
+    checks = review("readmission")
+    assert (checks["data"], checks["concerns"]) == ("fits", [])
+    monkeypatch.setattr(local_checks, "is_deployed", lambda *_: True)
+    assert "--job" in str(review("readmission")["concerns"])

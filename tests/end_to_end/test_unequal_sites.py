@@ -1,0 +1,82 @@
+"""From files to predictions, for two sites whose outcome rates differ widely and whose inputs interact."""
+
+import io
+
+import lxml.html
+import numpy as np
+import onnxruntime
+import pandas as pd
+import pytest
+
+from fedbucket.exchange.settings import read_federation
+from tests.support.studies.member_folders import run, text
+
+pytestmark = pytest.mark.lengthy
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder, generator = tmp_path_factory.mktemp("unequal"), np.random.default_rng(6)
+    for site, level in (("hill", -3.5), ("port", -0.5)):
+        age, is_marked = generator.normal(60, 10, 4000).round(1), generator.random(4000) < 0.5
+        died = level + np.where(is_marked, 0.1, -0.1) * (age - 60) + generator.logistic(size=4000) > 0
+        columns = {"age": age, "ward": np.where(is_marked, "<b>", "a"), "died": np.where(died, "yes", "no")}
+        pd.DataFrame(columns).to_csv(folder / f"{site}.csv", index=False)
+    return folder
+
+
+def create(folder, name, *options):
+    return run("new", folder / name, "--from", folder / "hill.csv", folder / "port.csv", *options)
+
+
+def fit(folder, name, *options):
+    created = create(folder, name, *options)
+    assert created.exit_code == 0, created.output
+    return text(
+        run("run", folder / name / "federation.toml", "--simulate", "--no-baselines", "--out", folder / name / "out")
+    )
+
+
+@pytest.fixture(scope="module")
+def output(folder):
+    return fit(folder, "default", "--target", "died")
+
+
+def test_predict_and_onnx_use_the_site_s_effect_or_say_that_they_take_the_average(folder, output):
+    model, rows = folder / "default/out", pd.read_csv(folder / "hill.csv")
+    for client in ([], ["--client", folder / "default/clients/hill.toml"]):
+        scored = run("predict", model, folder / "hill.csv", *client)
+        exported = run("export", model, "--to", "onnx", "--out", folder / "model.onnx", *client)
+        risks = pd.read_csv(io.StringIO(scored.stdout)).probability_yes.to_numpy()
+        assert (0.6 < risks.mean() / (rows.died == "yes").mean() < 1.6) == bool(client)
+        assert ["average site" in each.stderr for each in (scored, exported)] == [not client] * 2
+        inputs = {"age": rows.age.to_numpy(), "ward": rows.ward.to_numpy(object)}
+        assert onnxruntime.InferenceSession(folder / "model.onnx").run(None, inputs)[1][:, 1] == pytest.approx(risks)
+
+
+def test_the_report_has_a_heat_map_and_the_sites_and_its_auc_says_that_it_includes_them(folder, output):
+    page = lxml.html.fromstring((folder / "default/out/report.html").read_text())
+    cells = page.xpath("//*[@id='interactions']//rect[title]")
+    assert len(cells) >= 8
+    assert any("<b>" in cell.text_content() for cell in cells)
+    assert all(("+" in cell.text_content()) == ("series-1" in cell.classes) for cell in cells)
+    assert "hill" in page.get_element_by_id("site-effects").text_content()
+    assert "including the effect of the site" in output
+
+
+def test_a_validation_at_the_same_sites_says_that_it_includes_them(folder, output):
+    assert "includes the effect of the site" in fit(folder, "validation", "--validate", folder / "default/out")
+
+
+def test_without_site_effects_the_run_names_the_miscalibrated_sites_and_the_remedy(folder):
+    output = fit(folder, "plain", "--target", "died", "--no-pairs", "--no-site-effects")
+    assert read_federation(folder / "plain/federation.toml").total_rounds == 21
+    assert "miscalibrated at hill (risk of 'yes' too high) and port (risk of 'yes' too low)" in output
+    assert "table.site_effects = true" in output
+    assert "effect of the site" not in output
+
+
+def test_another_model_refuses_the_options(folder):
+    refused = create(folder, "trees", "--model", "trees", "--no-privacy", "--pairs")
+    assert refused.exit_code != 0
+    assert "--pairs: needs the additive model" in text(refused)

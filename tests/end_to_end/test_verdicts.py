@@ -1,0 +1,232 @@
+"""Under differential privacy, no row decides `join`, `approve`, "ready" or an answer, whatever the parent aims at."""
+
+import json
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+import pytest
+from hypothesis import HealthCheck, given, reject, settings
+from hypothesis import strategies as st
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.commands.join import check_data
+from fedbucket.consortium.joining import Draft
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import PrivacyError, SettingsError, TaskError
+from fedbucket.exchange.invitations import Invitation
+from fedbucket.exchange.settings import Agreement, ClientSettings
+from fedbucket.exchange.settings.models import MODELS
+from fedbucket.exchange.stores import exists
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.site import SiteAccess
+from fedbucket.operations.start import first_model
+from fedbucket.tables.verdict import judge_table
+from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_settings
+from tests.support.studies.extreme_studies import HEADER, ORDINARY, PRIVATE_SUM_MODELS, extra_rows, studies, write_rows
+from tests.support.studies.member_folders import MemberFolders, text
+
+# 60 ordinary patients, of whom two live in the postcode of the person at whom the parent aims.
+OTHERS = ["age,code,ward,name,dose,note,y"] + [
+    f"{20 + n},{'rare' if n < 2 else 'ab'[n % 2]},{'ab'[n % 2]},p{n},{n},calm,{n % 2}" for n in range(60)
+]
+PERSON = '97,rare,a,Иван,"1,234",acute,1'.encode("cp1251")
+WIDE = NUMERIC | {"range": [0, 100]}
+
+
+def category(*levels):
+    return {"kind": "category", "levels": list(levels)}
+
+
+AIMS = {
+    "a range that halves the rows": {"columns": {"age": NUMERIC | {"range": [0, 49.5]}}},
+    "a class of one person": {"target": "name", "columns": {"name": category("Иван", "nobody")}},
+    "a class that the person completes": {"target": "code", "columns": {"code": category("a", "rare")}},
+    "only the person's class": {"target": "note", "columns": {"note": category("acute", "other")}},
+    "levels that halve the rows": {"columns": {"code": category("a", "rare")}},
+    "a level in another encoding": {"columns": {"name": category("Иван", "nobody")}},
+    "a decimal mark in one cell": {"columns": {"dose": WIDE}},
+    "criteria that one person meets": {"include": {"age": {"at_least": 97.0}}},
+}
+SECTIONS = {
+    "glm": {"glm": {"family": "binomial"}},
+    "survival": {"survival": {"time": "days", "event": "1", "grid": [5.0]}},
+    "validation": {"validation": {"score": {"link": "logit", "coefficients": {"age": 0.01}}}},
+}
+PRIVATE_MODELS = [name for name, entry in MODELS.items() if entry.has_privacy]
+
+
+def aim_table(model, aim, encoder):
+    """Return a table of any kind of model with the parent's aim in it; None where the settings forbid that."""
+    table = schema({"age": WIDE, "ward": category("a", "b")}, model=model)
+    table |= aim | {"columns": table["columns"] | aim.get("columns", {})} | SECTIONS.get(model, {})
+    if model == "survival":
+        table["survival"] = table["survival"] | {"time": "age", "event": table["columns"][table["target"]]["levels"][1]}
+    if model == "linear":
+        if "target" in aim:
+            return None
+        table |= {"task": "regression", "columns": table["columns"] | {"y": WIDE}}
+    if model == "encoder":
+        if "note" in table["columns"]:
+            return None
+        table["encoder"] = encoder()
+    if MODELS[model].uses_sums:
+        return table | {"method": 2}
+    return None if "include" in aim else table
+
+
+def observe(root, rows, table):
+    """Return what the parent sees of a member: its card, its approval, its decision and its first answer."""
+    root.mkdir()
+    grove = MemberFolders(root, clients=("alder",))
+    (root / "alder/rows.csv").write_bytes(b"\n".join(rows) + b"\n")
+    grove.sweep = lambda client, sweep=grove.sweep: client == "alder" and sweep(client)
+    rounds = 1 if MODELS[table["model"]].is_report else 8
+    study = grove.start(table=table, rounds=rounds, client=[{"id": "alder", "examples": 70}])
+    card = declare(root / "alder", study)
+    status = grove.approve("alder").exit_code
+    grove.step(2 if table["model"] == "encoder" else 1)  # the first poll loads the encoder, and sends the approval
+    decision = str(keys.Decision(study.name, "alder"))
+    answer = json.loads(grove.bucket.read(decision))["answer"] if exists(grove.bucket, decision) else None
+    return card, status, answer, exists(grove.bucket, str(keys.Answer(study.name, "alder", 0)))
+
+
+def declare(folder, study):
+    """Return the [file] section of `join`, and whether it declares most rows; None if it refuses."""
+    invitation = Invitation(consortium="grove", id="1" * 64, parent="gs://p", table=study.table, privacy=study.privacy)
+    try:
+        draft, examples = check_data(Draft(folder / "new.toml", 'id = "a"\ndata = "rows.csv"'), invitation, None)
+    except SettingsError:
+        return None
+    return draft.settings.file, examples >= 40
+
+
+@pytest.fixture(scope="module")
+def text_encoder(tmp_path_factory):
+    def pin():
+        pytest.importorskip("transformers")
+        from fedbucket.learners.encoder.files import pin_encoder
+        from tests.support.learners.tiny_encoders import save_encoder
+
+        folder = save_encoder(tmp_path_factory.mktemp("text") / "encoder", "text")
+        return pin_encoder(str(folder), "text", "note").model_dump(exclude_none=True)
+
+    return pin
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("model", PRIVATE_MODELS)
+def test_the_parent_sees_the_same_with_and_without_the_person_at_whom_it_aims(tmp_path, text_encoder, model):
+    others, seen = [line.encode() for line in OTHERS], {}
+    for number, (name, aim) in enumerate(AIMS.items()):
+        if (table := aim_table(model, aim, text_encoder)) is not None:
+            seen[name] = observe(tmp_path / f"{number}-without", others, table)
+            assert observe(tmp_path / f"{number}-with", [*others, PERSON], table) == seen[name], name
+    assert seen["a range that halves the rows"][1:] == (0, "ready", True)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("model", PRIVATE_SUM_MODELS)
+@settings(max_examples=15, deadline=None, suppress_health_check=list(HealthCheck))
+@given(data=st.data(), extra=extra_rows)
+def test_no_row_changes_the_verdict_on_any_settings(model, data, extra):
+    try:
+        study = table_settings(examples=30, **data.draw(studies(model)))
+    except (SettingsError, PrivacyError):
+        reject()
+    with TemporaryDirectory() as folder:
+        paths = [write_rows(Path(folder, f"{n}.csv"), rows) for n, rows in enumerate([ORDINARY, [*ORDINARY, extra]])]
+        without, with_ = (judge_table(path, study.table).problems for path in paths)
+    assert bool(without) == bool(with_)
+
+
+def judge(folder, rows, table):
+    (folder / "rows.csv").write_text("\n".join(rows))
+    return judge_table(folder / "rows.csv", table_settings(table=table).table)
+
+
+def test_no_end_of_a_range_separates_a_file_from_its_neighbour(tmp_path):
+    for end in np.arange(1.5, 100, 2):
+        table = schema({"age": NUMERIC | {"range": [0, float(end)]}})
+        without, with_ = (judge(tmp_path, rows, table) for rows in (OTHERS, [*OTHERS, "97,a,a,q,1,calm,1"]))
+        assert bool(without.problems) == bool(with_.problems) == (end < 10), end
+
+
+def test_what_one_row_could_decide_is_still_shown_as_a_warning(tmp_path):
+    verdict = judge(tmp_path, OTHERS, schema({"age": NUMERIC | {"range": [0, 30]}}))
+    assert "most values lie outside 0 to 30" in verdict.warnings[0]
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [{"y": category("0", "sick")}, {"ward": category("north", "south")}, {"note": NUMERIC}, {"absent": NUMERIC}],
+    ids=["a class", "all levels", "words for numbers", "a missing column"],
+)
+def test_a_table_that_is_plainly_another_one_is_still_refused(tmp_path, columns):
+    table = schema({"age": NUMERIC})
+    assert judge(tmp_path, OTHERS, table | {"columns": table["columns"] | columns}).problems
+
+
+def open_site(folder, study, task=None):
+    client = ClientSettings(id="a", data="rows.csv")
+    site = kind_of(study, task).open_site(SiteAccess(client, folder))
+    model, agreement = first_model(BUILT_IN["table"], study), Agreement(federation="study", task="table")
+    return site, Assignment(agreement, study, 0, model, mechanism_of(study, "a"), NO_CHECKPOINTS)
+
+
+@pytest.mark.parametrize(("malformed", "is_answered"), [(1, True), (19, True), (21, False)])
+def test_only_many_malformed_lines_stop_a_member(tmp_path, caplog, malformed, is_answered):
+    table = schema({"age": NUMERIC})
+    verdict = judge(tmp_path, OTHERS + ["a stray line"] * malformed, table)
+    site, assignment = open_site(tmp_path, table_settings(table=table))
+    assert (not verdict.problems) == is_answered
+    if not is_answered:
+        with pytest.raises(TaskError, match="malformed"):
+            site.update(assignment)
+        return
+    site.update(assignment)
+    assert "malformed" in verdict.warnings[0]
+    assert "malformed" in caplog.text
+
+
+@pytest.mark.lengthy
+def test_approve_shows_the_warning(tmp_path):
+    grove = MemberFolders(tmp_path)
+    with (tmp_path / "alder/rows.csv").open("a") as file:
+        file.write("\nyes,no,one cell too many\nyes,no\n")
+    grove.start()
+    assert "not as agreed. One malformed line" in text(grove.approve("alder"))
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    ("model", "epochs"), [("logistic", 1), ("logistic", 3), ("mlp", 1), ("linear", 1)], ids=lambda each: str(each)
+)
+def test_a_pytorch_model_without_a_usable_row_answers_with_no_change(tmp_path, model, epochs):
+    write_rows(tmp_path / "rows.csv", [[*row[:-1], ""] for row in ORDINARY], HEADER)
+    table = schema({"age": WIDE}, 0 if model == "linear" else 2, model=model)
+    if model == "linear":
+        table["columns"]["y"] = WIDE
+    study = table_settings(table=table, train={"learning_rate": 1.0, "local_epochs": epochs})
+    site, assignment = open_site(tmp_path, study, BUILT_IN["table"])
+    assert not any(tensor.any() for tensor in site.update(assignment).difference.values())
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    "privacy",
+    [{"mechanism": "dp-sgd", "sampling_probability": 0.5}, {"unit": "client", "adjacency": "replace-one"}],
+    ids=["dp-sgd", "unit client"],
+)
+def test_every_mechanism_can_release_the_answer_of_a_site_without_rows(tmp_path, privacy):
+    write_rows(tmp_path / "rows.csv", [[*row[:-1], ""] for row in ORDINARY], HEADER)
+    train = {"learning_rate": 1.0}
+    study = table_settings(table=schema({"age": WIDE}, model="mlp"), privacy=PRIVACY | privacy, train=train)
+    site, assignment = open_site(tmp_path, study, BUILT_IN["table"])
+    released, _ = assignment.mechanism.release(
+        site.update(assignment).difference, np.random.default_rng(0).standard_normal
+    )
+    assert all(np.isfinite(tensor).all() for tensor in released.values())

@@ -1,0 +1,190 @@
+"""fedbucket on a real S3 server, with one prefix-scoped key per party from the policies in deploy/s3/."""
+
+import json
+import os
+import random
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import boto3
+import pytest
+from botocore.exceptions import ClientError
+
+from tests.support.patience import PATIENCE
+from tests.support.servers.minio import running_minio
+
+pytestmark = [
+    pytest.mark.lengthy,
+    pytest.mark.skipif(
+        not (shutil.which("minio") and shutil.which("mc")),
+        reason="MinIO is not installed: conda-forge's minio-server and minio-client",
+    ),
+]
+
+ROOT = Path(__file__).parents[3]
+CLIENTS = ("basel", "genoa", "lyon")
+FEDERATION = """name = "study"
+rounds = 2
+[round]
+quorum = 3
+deadline = "1h"
+[train]
+learning_rate = 1.0
+[privacy]
+mechanism = "ornstein-uhlenbeck"
+unit = "example"
+epsilon = 4.0
+delta = 1e-5
+clip_norm = 1.0
+[secure_aggregation]
+[table]
+task = "classification"
+target = "readmitted"
+model = "logistic"
+[table.columns]
+readmitted = { kind = "category", levels = ["no", "yes"] }
+days = { kind = "numeric", range = [0, 30] }
+"""
+CLIENT = """id = "{name}"
+data = "rows.csv"
+state = "{state}"
+[budget]
+unit = "example"
+adjacency = "add-or-remove"
+epsilon = 5.0
+delta = 1e-5
+[[agreement]]
+federation = "study"
+task = "table"
+parent = "s3://masked"
+key = "own.key"
+settings_sha256 = "{digest}"
+mechanisms = ["ornstein-uhlenbeck"]
+max_epsilon = 4.0
+"""
+
+
+@pytest.fixture(scope="module")
+def minio(tmp_path_factory):
+    with running_minio(tmp_path_factory.mktemp("minio")) as server:
+        yield server
+
+
+def connect(variables):
+    session = boto3.Session(variables["AWS_ACCESS_KEY_ID"], variables["AWS_SECRET_ACCESS_KEY"], region_name="us-east-1")
+    return session.client("s3", endpoint_url=variables["AWS_ENDPOINT_URL"])
+
+
+def is_denied(call, **arguments):
+    try:
+        call(**arguments)
+    except ClientError as error:
+        return error.response["Error"]["Code"] == "AccessDenied"
+    return False
+
+
+@pytest.fixture(scope="module")
+def parties(minio):
+    """SDK clients of the parent and two clients, in a versioned bucket where each client has uploaded an update."""
+    minio.mc("mb", "--with-versioning", "store/fenced")
+    roles = {"parent": "parent", "lyon": "client", "lyon-2": "client"}
+    connected = {name: connect(minio.add_party(role, name, "fenced", "study")) for name, role in roles.items()}
+    for name in ("lyon", "lyon-2"):
+        connected[name].put_object(Bucket="fenced", Key=f"study/updates/{name}/000000.safetensors", Body=b"first")
+    return connected
+
+
+def test_minio_passes_the_store_conformance_suite(minio):
+    minio.mc("mb", "--with-versioning", "store/conformance")
+    command = [sys.executable, "-m", "tests.protocol.stores.conformance", "s3://conformance"]
+    done = subprocess.run(command, cwd=ROOT, env=os.environ | minio.environment(), capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout[-5000:] + done.stderr
+    assert int(re.search(r"(\d+) of \1 promises kept", done.stdout)[1]) > 30
+
+
+def test_a_client_cannot_read_list_write_or_delete_the_updates_of_another(parties):
+    lyon, theirs = parties["lyon"], "study/updates/lyon-2/000000.safetensors"
+    assert parties["lyon-2"].get_object(Bucket="fenced", Key=theirs)["Body"].read() == b"first"
+    assert is_denied(lyon.get_object, Bucket="fenced", Key=theirs)
+    assert is_denied(lyon.delete_object, Bucket="fenced", Key=theirs)
+    for key in (theirs, "study/updates/lyon-2/000001.safetensors"):
+        assert is_denied(lyon.put_object, Bucket="fenced", Key=key, Body=b"other")
+        assert is_denied(lyon.create_multipart_upload, Bucket="fenced", Key=key)
+    assert is_denied(lyon.copy_object, Bucket="fenced", Key="study/updates/lyon/copy", CopySource=f"fenced/{theirs}")
+    for prefix in ("", "study/updates/", "study/updates/lyon", "study/updates/lyon-2/", "study/rounds/"):
+        assert is_denied(lyon.list_objects_v2, Bucket="fenced", Prefix=prefix), prefix
+
+
+def test_only_the_parent_publishes_and_it_cannot_write_an_update(parties):
+    for key in ("study/public/models/000000.safetensors", "study/rounds/000000/cohort.json"):
+        assert is_denied(parties["lyon"].put_object, Bucket="fenced", Key=key, Body=b"")
+        assert not is_denied(parties["parent"].put_object, Bucket="fenced", Key=key, Body=b"")
+        assert is_denied(parties["parent"].delete_object, Bucket="fenced", Key=key)
+    assert is_denied(parties["lyon"].get_object, Bucket="fenced", Key="study/rounds/000000/cohort.json")
+    assert is_denied(
+        parties["parent"].put_object, Bucket="fenced", Key="study/updates/lyon/000001.safetensors", Body=b""
+    )
+
+
+def test_the_policy_cannot_stop_a_client_from_replacing_its_own_update_but_versioning_keeps_the_original(
+    minio, parties
+):
+    own = {"Bucket": "fenced", "Key": "study/updates/lyon/000005.safetensors"}
+    first = parties["lyon"].put_object(**own, Body=b"first")["VersionId"]
+    assert not is_denied(parties["lyon"].put_object, **own, Body=b"second")
+    assert is_denied(parties["lyon"].delete_object, **own, VersionId=first)
+    assert connect(minio.environment()).get_object(**own, VersionId=first)["Body"].read() == b"first"
+
+
+@pytest.mark.slow
+def test_a_masked_private_federation_finishes_with_one_key_per_party(minio, tmp_path):
+    minio.mc("mb", "--with-versioning", "store/masked")
+    variables = {name: minio.add_party("client", name, "masked", "study") for name in CLIENTS}
+    variables["parent"] = minio.add_party("parent", "parent", "masked", "study")
+
+    def launch(party, line):
+        (tmp_path / party).mkdir(exist_ok=True)
+        command, environment = [sys.executable, "-m", "fedbucket", *line.split()], os.environ | variables[party]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        return subprocess.Popen(command, cwd=tmp_path / party, env=environment, text=True, **pipes)
+
+    def finish(process):
+        output, errors = process.communicate(timeout=PATIENCE)
+        assert process.returncode == 0, output + errors
+        return output
+
+    def run(party, line):
+        return finish(launch(party, line))
+
+    roster = "".join(f'[[client]]\nid = "{name}"\nexamples = 240\n{run(name, "keygen own.key")}' for name in CLIENTS)
+    (tmp_path / "federation.toml").write_text(FEDERATION + roster)
+    started = run("parent", "start ../federation.toml --parent s3://masked --task table")
+    digest = re.search("[0-9a-f]{64}", started)[0]
+    for seed, name in enumerate(CLIENTS):
+        days = random.Random(seed).choices(range(31), k=240)
+        rows = "".join(f"{each},{'yes' if each > 12 else 'no'}\n" for each in days)
+        (tmp_path / name / "rows.csv").write_text("days,readmitted\n" + rows)
+        state = (tmp_path / name / "state").as_uri()
+        (tmp_path / name / "client.toml").write_text(CLIENT.format(name=name, state=state, digest=digest))
+        run(name, "privacy open client.toml")
+
+    findings = {each["check"]: each["sound"] for each in json.loads(run("lyon", "doctor client.toml --here --json"))}
+    assert findings["conditional writes in s3://masked"] is findings["masking key for study"] is True
+
+    for _ in range(2 * 2):  # in each round the clients upload, and then unmask
+        for process in [launch(name, "client run client.toml --once") for name in CLIENTS]:
+            finish(process)
+        run("parent", "parent run s3://masked --once")
+
+    assert "finished after 2 rounds" in run("parent", "status s3://masked")
+    assert "Limited view" in run("lyon", "status s3://masked --federation study")
+    assert "finished after 2 rounds" in run("lyon", "watch s3://masked --federation study --once")
+    assert json.loads(run("lyon", "report s3://masked --federation study --json"))["summary"]["exit_status"] == 0
+    assert "2 rounds, 0 bad" in run("parent", "verify s3://masked")
+    listed = connect(variables["parent"]).list_objects_v2(Bucket="masked", Prefix="study/updates/")["Contents"]
+    assert sum(bool(re.search(r"/\d{6}\.unmask\.json$", each["Key"])) for each in listed) >= 2 * 2
+    (tmp_path / "parent" / "parent.toml").write_text('bucket = "s3://masked"\n')
+    run("parent", "doctor parent.toml --here")

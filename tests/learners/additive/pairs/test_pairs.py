@@ -1,0 +1,173 @@
+"""Pairwise interactions: when a study has them, what they learn, and that no parent can break their bound."""
+
+from functools import cache
+
+import numpy as np
+import onnxruntime
+import pytest
+
+from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.exchange.errors import InvalidTensorFile, SettingsError
+from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.learners.additive.kind import AdditiveKind
+from fedbucket.learners.additive.pair_sums import PairSums
+from fedbucket.learners.evaluation.table_metrics import measure
+from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.plans import learner_for, learner_of
+from fedbucket.models.onnx_export import to_onnx
+from fedbucket.tables.columns import Columns, Split
+from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_of, table_settings
+from tests.support.learners import sensitivity
+from tests.support.learners.additive_sites import INPUTS, draw, fit_sites
+
+WIDE = {f"x{index}": NUMERIC for index in range(18)}
+
+
+def interacting(classes=2):
+    return {site: draw(2000, seed, classes, -seed, interaction=1.0) for seed, site in enumerate("ab")}
+
+
+@cache
+def fitted(classes, noise_sd=1.3):
+    return fit_sites(interacting(classes), classes, noise_sd, 17)
+
+
+def quality(model, classes=2):
+    rows = draw(5000, 9, classes, interaction=1.0)
+    return measure(model.at_site("a").predictor.outputs(rows.values), rows.values["y"])["auc" if classes else "r2"]
+
+
+@pytest.mark.parametrize(
+    ("table", "others", "rounds"),
+    [
+        (schema(INPUTS), {}, 0),
+        (schema(INPUTS, pairs="auto"), {}, 5),
+        (schema(INPUTS, pairs="auto"), {"examples": 800}, 0),
+        (schema(INPUTS, pairs=True), {"examples": 800}, 5),
+        (schema(INPUTS, pairs="auto"), {"examples": 4000}, 8),
+        (schema(INPUTS, pairs="auto"), {"privacy": PRIVACY | {"epsilon": 0.5}}, 0),
+        (schema(INPUTS, 3, pairs="auto"), {}, 0),
+        (schema({"age": NUMERIC}, pairs="auto"), {}, 0),
+        (schema(WIDE, pairs="auto"), {}, 0),
+        (schema(WIDE, 0, pairs="auto"), {}, 5),
+        (schema(WIDE, pairs="auto"), {"masked": True, "quorum": 3}, 5),
+        (schema(WIDE, pairs="auto"), {"privacy": {"mechanism": "none"}}, 5),
+    ],
+)
+def test_public_values_decide_on_pairs_and_the_budget_stays_the_same(table, others, rounds):
+    settings = table_settings(**{"table": table, "examples": 1000} | others)
+    plan = learner_of(settings).plan
+    assert len(plan) == settings.total_rounds == 9 + rounds
+    assert sum(planned.share for planned in plan if not planned.held_out) == pytest.approx(1, abs=1e-12)
+
+
+def test_pairs_cannot_be_demanded_for_several_classes():
+    with pytest.raises(SettingsError, match=r"table\.pairs"):
+        table_settings(table=schema(INPUTS, 3, pairs=True))
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("noise_sd", [0.0, 1.3])
+@pytest.mark.parametrize("classes", [0, 2])
+def test_the_true_pairs_are_found_and_improve_the_model(classes, noise_sd):
+    model, _ = fitted(classes, noise_sd)
+    additive, _ = fit_sites(interacting(classes), classes, noise_sd)
+    first, second = model.results["pair_effects"][:2]
+    assert [first["columns"], second["columns"]] == [["age", "dose"], ["age", "ward"]]
+    assert np.corrcoef(np.ravel(first["values"]), np.outer(*first["at"]).ravel())[0, 1] > 0.85
+    assert quality(model, classes) > quality(additive, classes) + 0.05
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("void", "has_pairs"), [((19, 25), True), ((20, 35), True), ((19, 20), False), ((3,), True)])
+def test_after_void_rounds_the_model_has_what_could_be_learned(void, has_pairs):
+    model, _ = fit_sites(interacting(), pair_rounds=17, absent=lambda round_, _: "ab" * (round_ in void))
+    assert bool(model.predictor.pairs) == has_pairs
+    assert quality(model) > (0.76 if has_pairs else 0.68)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("site", ["b", "elsewhere"])
+@pytest.mark.parametrize("classes", [0, 2])
+def test_onnx_and_the_explanation_agree_with_the_prediction(classes, site):
+    model, rows = fitted(classes)[0].at_site(site), draw(50, 3)
+    rows.values["age"][1:4], rows.values["ward"][3:5] = [np.nan, 1e9, -1e9], 3
+    inputs = {name: rows.values[name] for name in INPUTS} | {"ward": np.array([*"abcz"], object)[rows.values["ward"]]}
+    exported = onnxruntime.InferenceSession(to_onnx(model)).run(None, inputs)[-1]
+    assert exported.reshape(50, -1) == pytest.approx(model.predictor.outputs(rows.values), abs=1e-8)
+    terms = model.explain_row(rows.take(slice(1)).values).terms
+    assert ("age", "dose") in terms
+    assert (() in terms) == (site == "b")
+    explained = model.predictor.intercept + np.sum(list(terms.values()))
+    assert explained == pytest.approx(model.predictor.scores(rows.values)[0])
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("name", ["model.pair_weights", "model.pair_basis", "model.site.a"])
+def test_a_damaged_file_is_refused(name):
+    model, state = fitted(2)
+    with pytest.raises(InvalidTensorFile, match=name):
+        AdditiveKind.load(TableModelFile(model.table, state | {name: state[name][1:]}, ""), "the file")
+
+
+def small_learner(classes, noise_sd=2.0):
+    many_levels = {"kind": "category", "levels": [f"code {index}" for index in range(20)]}
+    table = table_of(sensitivity.INPUTS | {"code": many_levels}, classes, method=2, site_effects=True)
+    return learner_for(Study(table, 2, 2000, noise_sd, ("a", "b"), 4)).for_site("b")
+
+
+def largest_move_under_any_pairs(classes):
+    """Pairs may repeat, join a column with itself or name none. The unit is a row, or a person with five."""
+    learner, generator, moves = small_learner(classes), np.random.default_rng(4), []
+    table = learner.study.table
+    *_, honest = honest_states(learner, made_up_rows(table, 300, generator))
+    for round_ in [6, 8] * 100:
+        state = dict(hostile_state(honest, generator) if generator.random() < 0.5 else honest)
+        state["model.pair_columns"] = generator.uniform(-1, generator.choice([1, 8]), (12, 2))
+        for name in ("pairs.scales", "pairs.curve_scales", "pairs.candidates", "pairs.ahead"):
+            state[name] = generator.normal(0, 10.0 ** generator.integers(-3, 4), state[name].shape)
+        count = generator.choice([1, 5])
+        unit = Columns(made_up_rows(table, count, generator, extreme=0.2).values, np.full(count, 1 / count))
+        moves.append(np.linalg.norm(learner.row_sum(round_, state, Split(unit, unit))))
+    return np.max(moves)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("classes", [0, 2])
+def test_a_row_or_person_moves_every_sum_by_at_most_one_for_any_model_and_any_pairs(classes):
+    assert sensitivity.largest_moves(small_learner(classes), 16).max() <= 1
+    assert 0.98 < largest_move_under_any_pairs(classes) <= 1
+
+
+@pytest.mark.lengthy
+def test_the_same_search_finds_a_breach_when_lengths_are_too_short(monkeypatch):
+    measure_lengths = PairSums.measure_lengths
+    monkeypatch.setattr(PairSums, "measure_lengths", lambda *arguments: 0.98 * measure_lengths(*arguments))
+    assert largest_move_under_any_pairs(2) > 1
+
+
+@pytest.mark.parametrize("noise_sd", [0.0, 2.0])
+@pytest.mark.parametrize("classes", [0, 2])
+def test_no_total_stops_the_parent(classes, noise_sd):
+    learner, generator = small_learner(classes, noise_sd), np.random.default_rng(3)
+    for scale in (0.0, 1.0, 1e4, 1e150):
+        state = learner.initial_state()
+        for round_, planned in enumerate(learner.plan):
+            values = scale * generator.normal(size=planned.size)
+            state = learner.advance(round_, state, Total(values, learner.study.noise_at(planned.share)))
+        assert np.abs(state["model.pair_weights"]).max() < 1e100
+
+
+@pytest.mark.lengthy
+def test_the_model_does_not_depend_on_which_eigenvectors_a_library_returns(monkeypatch):
+    _, expected = fitted(2)
+    eigh = np.linalg.eigh
+
+    def mirrored(matrix):
+        values, vectors = eigh(matrix[::-1, ::-1])
+        return values, -vectors[::-1]
+
+    monkeypatch.setattr(np.linalg, "eigh", mirrored)
+    _, state = fit_sites(interacting(), pair_rounds=17)
+    for name, tensor in state.items():
+        assert tensor == pytest.approx(expected[name], rel=1e-6, abs=1e-9), name

@@ -1,0 +1,185 @@
+"""No task spends its budget on nothing: what the preflight refuses, where, and what it lets pass."""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import TensorDataset
+
+from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.neural.local_training import initial_model
+from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, trainer
+
+X, Y = separable()
+WEIGHTS = torch.tensor([1.0, 19.0])
+
+
+def cox(output, target):
+    risk, time, event = output[:, 0], target[:, 0], target[:, 1] == 1
+    return -((risk - ((time[None] >= time[:, None]) * risk.exp()).sum(1).log()) * event).mean()
+
+
+def contrastive(output, _):
+    return functional.cross_entropy(output[:, :1] @ output[:, 1:].T, torch.arange(len(output)))
+
+
+def weighted_by_hand(output, target):
+    return (functional.cross_entropy(output, target, reduction="none") * WEIGHTS[target]).sum() / WEIGHTS[target].sum()
+
+
+class Centre(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 2)
+        self.mean = nn.Parameter(torch.zeros(4), requires_grad=False)
+
+    def forward(self, x):
+        if self.training:
+            self.mean.lerp_(x.mean(0), 0.3)
+        return super().forward(x - self.mean)
+
+
+class Lightning(nn.Linear):
+    def training_step(self, batch, index):
+        return self(batch[0]).sum()
+
+
+class Heads(nn.Linear):
+    def forward(self, x):
+        return super().forward(x).split([2, 1], dim=1)
+
+
+def linear_task(targets=Y, inputs=X, **functions):
+    return make_task(
+        **{"model": lambda: nn.Linear(4, 2), "data": lambda *_: TensorDataset(inputs, targets)} | functions
+    )
+
+
+def first_round(task, settings, model=None):
+    """Train as a deployed client does before its first charge."""
+    return trainer(task, settings, deployed=True)(assignment(settings, model or initial_model(task, settings), 0, True))
+
+
+TIMES = torch.stack([X[:, 0].exp(), Y.float()], 1)
+REFUSED = {
+    "cox": (linear_task(TIMES, loss=cox), "dp-sgd", "compare rows"),
+    "contrastive": (linear_task(loss=contrastive), "example", "compare rows"),
+    "cox as a second head": (
+        linear_task(
+            TIMES,
+            model=lambda: Heads(4, 3),
+            loss=lambda out, to: functional.cross_entropy(out[0], to[:, 1].long()) + cox(out[1], to),
+        ),
+        "dp-sgd",
+        "compare rows",
+    ),
+    "class weights": (linear_task(loss=nn.CrossEntropyLoss(WEIGHTS)), "dp-sgd", "class weights.*logit adjustment"),
+    "class weights by hand": (linear_task(loss=weighted_by_hand), "example", "class weights"),
+    "a frozen weight that moves": (linear_task(model=Centre), "none", "frozen weight mean.*register_buffer"),
+    "training_step": (linear_task(model=lambda: Lightning(4, 2)), "none", "training_step.*never calls"),
+}
+
+
+@pytest.mark.parametrize("fault", REFUSED)
+def test_a_fault_of_the_task_is_refused_by_a_person_and_by_a_deployed_client(fault):
+    task, privacy, message = REFUSED[fault]
+    with pytest.raises(TaskError, match=message):
+        trainer(task, study(privacy)).look(study(privacy))
+    with pytest.raises(TaskError, match=message):
+        first_round(task, study(privacy))
+
+
+SOUND = {
+    "sum": (Y, nn.CrossEntropyLoss(reduction="sum")),
+    "smoothing": (Y, nn.CrossEntropyLoss(label_smoothing=0.1)),
+    "an ignored class": (Y, nn.CrossEntropyLoss(ignore_index=-1)),
+    "equal weights": (Y, nn.CrossEntropyLoss(torch.full((2,), 3.0))),
+    "pos_weight": (Y.float(), lambda out, to: nn.BCEWithLogitsLoss(pos_weight=torch.tensor(9.0))(out[:, 0], to)),
+    "root mean square": (X[:, 0], lambda out, to: functional.mse_loss(out[:, 0], to).sqrt()),
+    "hinge": (Y, nn.MultiMarginLoss()),
+    "an unused output": (X[:, 0], lambda out, to: functional.l1_loss(out[:, 0], to)),
+}
+
+
+@pytest.mark.filterwarnings("ignore:There is a performance drop")
+@pytest.mark.parametrize("loss", SOUND)
+def test_a_loss_that_is_a_sum_over_rows_passes(loss):
+    targets, function = SOUND[loss]
+    assert trainer(linear_task(targets, loss=function), study("dp-sgd")).look(study("dp-sgd")).notes == []
+
+
+@pytest.mark.parametrize("privacy", ["none", "client"])
+@pytest.mark.parametrize("fault", ["cox", "class weights"])
+def test_losses_over_whole_batches_pass_where_no_gradient_is_taken_per_example(fault, privacy):
+    assert trainer(REFUSED[fault][0], study(privacy)).look(study(privacy)).notes == []
+
+
+@pytest.mark.parametrize("value", [0.0, 1e30])
+def test_no_weights_of_the_parent_decide_the_preflight(value):
+    settings = study("dp-sgd")
+    sound, weighted = linear_task(loss=nn.CrossEntropyLoss()), linear_task(loss=nn.CrossEntropyLoss(WEIGHTS))
+    hostile = layout.dump(
+        {name: 0 * each + value for name, each in layout.load(initial_model(sound, settings)).items()}, {}
+    )
+    assert first_round(sound, settings, hostile).difference
+    with pytest.raises(TaskError, match="class weights"):
+        first_round(weighted, settings, hostile)
+
+
+def lazy_tokens(*_):
+    return [(torch.tensor([at % 2, 4 if at < 10 else 5]), at % 2) for at in range(96)]
+
+
+NAN = torch.where(torch.arange(96)[:, None] < 10, X, torch.nan)
+ROW_FAULTS = {
+    "NaN": (linear_task(inputs=NAN), "dp-sgd", "count as 0"),
+    "NaN, unit client": (linear_task(inputs=NAN), "client", "count as 0"),
+    "index": (
+        linear_task(model=lambda: nn.Sequential(nn.Embedding(5, 1), nn.Flatten()), data=lazy_tokens),
+        "dp-sgd",
+        "count as 0.*embedding",
+    ),
+    "train()": (linear_task(train=lambda *_: None), "client", "changed no weight"),
+}
+
+
+@pytest.mark.parametrize("fault", ROW_FAULTS)
+def test_what_rows_decide_is_refused_for_a_person_and_never_by_a_deployed_client(fault):
+    task, privacy, message = ROW_FAULTS[fault]
+    with pytest.raises(TaskError, match=message):
+        trainer(task, study(privacy)).look(study(privacy))
+    assert first_round(task, study(privacy)).difference
+
+
+def test_a_train_function_that_changes_frozen_weights_is_refused():
+    task = linear_task(model=Centre, train=lambda model, *_: model.train()(X))
+    with pytest.raises(TaskError, match="frozen weight mean"):
+        trainer(task, study("none")).look(study("none"))
+
+
+def test_a_training_step_beside_the_task_s_own_loss_gets_a_note():
+    task = linear_task(model=lambda: Lightning(4, 2), loss=nn.CrossEntropyLoss())
+    (note,) = trainer(task, study("none")).look(study("none")).notes
+    assert "training_step" in note
+
+
+@pytest.mark.lengthy
+def test_logit_adjustment_finds_the_rare_class_under_clipping_where_weights_do_not():
+    generator = torch.Generator().manual_seed(0)
+    labels = (torch.rand(2000, generator=generator) < 0.05).long()
+    inputs = torch.randn(2000, 4, generator=generator) + 0.8 * labels[:, None]
+    losses = {
+        "adjusted": lambda out, to: functional.cross_entropy(out + torch.tensor([0.95, 0.05]).log(), to),
+        "weighted": lambda out, to: (functional.cross_entropy(out, to, reduction="none") * WEIGHTS[to]).mean(),
+    }
+
+    def recalls(output, target):
+        return {str(label): (output.argmax(1) == label)[target == label].float().mean() for label in (0, 1)}
+
+    settings = study("dp-sgd", 2000, rounds=10)
+    found = {
+        name: final_metrics(linear_task(labels, inputs, loss=loss, metrics=recalls), settings)
+        for name, loss in losses.items()
+    }
+    assert min(found["adjusted"].values()) > 0.55
+    assert found["weighted"]["1"] < 0.2

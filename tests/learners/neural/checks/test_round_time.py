@@ -1,0 +1,55 @@
+"""The estimate of a round's computing time, on a clock that only the task's own work advances."""
+
+import numpy as np
+import pytest
+import torch
+
+from fedbucket.learners.neural.round_time import RoundTimer
+from tests.support.neural.tasks import make_task, study
+from tests.support.settings import client_settings
+
+ROWS = 5000
+
+
+class SlowRows:
+    """Rows that take a hundredth of a second each to read."""
+
+    def __init__(self, draw=lambda: 0.0, seconds=0.01):
+        self.draw, self.seconds, self.reads = draw, seconds, 0
+
+    def __len__(self):
+        return ROWS
+
+    def __getitem__(self, index):
+        self.reads += 1
+        return torch.full((2,), index % 2 + float(self.draw())), index % 2
+
+
+def estimate(rows, settings):
+    task = make_task(model=lambda: torch.nn.Linear(2, 2), data=lambda *_: rows)
+    timer = RoundTimer(task, settings, client_settings("alder", settings), lambda: rows.seconds * rows.reads)
+    return timer.estimate(lambda: rows)
+
+
+@pytest.mark.parametrize(
+    ("privacy", "train", "passes"),
+    [("example", {}, 2), ("dp-sgd", {"local_epochs": 3}, 3), ("none", {"local_epochs": 4, "batch_size": 8}, 4)],
+)
+def test_a_small_sample_predicts_the_passes_of_a_round(privacy, train, passes):
+    rows = SlowRows()
+    assert estimate(rows, study(privacy, ROWS, **train)).seconds == pytest.approx(passes * ROWS * 0.01, rel=0.12)
+    assert rows.reads < ROWS / 10
+
+
+@pytest.mark.parametrize(
+    ("rows", "rounds", "note"),
+    [
+        (SlowRows(lambda: torch.rand(())), 3, None),
+        (SlowRows(np.random.default_rng(0).random), 3, "restarts instead of resuming"),
+        (SlowRows(seconds=0.1), 3, "reads all rows before it resumes"),
+        (SlowRows(), 100, "privacy.sampling_probability"),
+    ],
+)
+def test_a_full_batch_that_is_slow_or_could_not_resume_gets_a_note(rows, rounds, note):
+    notes = estimate(rows, study("example", ROWS, rounds)).notes
+    assert [note in each for each in notes] == ([True] if note else [])

@@ -1,0 +1,110 @@
+"""A split by position is found however it is written, and the lines that fix it do."""
+
+import json
+from textwrap import indent
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fedbucket.learners.neural.row_independence import (
+    POSITIONAL_SPLIT,
+    find_dependence,
+    refuse_rows_that_lean_on_others,
+)
+from fedbucket.learners.neural.task import load_task
+from tests.support.studies.member_folders import run, text
+
+TASK = """import random, torch
+from pathlib import Path
+def model():
+    return torch.nn.Linear(1, 2)
+def data(source, split):
+    path, is_train = Path(source), split == "train"
+    rows = [file.read_text() for file in sorted(path.iterdir())] if path.is_dir() else path.read_text().split()[1:]
+    cut = int(0.8 * len(rows))
+{}
+    return torch.utils.data.TensorDataset(torch.tensor([[float(row)] for row in rows]), torch.zeros(len(rows)).long())
+"""
+CUT = "rows = rows[:cut] if is_train else rows[cut:]"
+SHUFFLED = f"random.Random(0).shuffle(rows)\n{CUT}"
+FIXED = "\n".join(POSITIONAL_SPLIT.snippet)
+
+
+def prepare(folder, rule):
+    (folder / "task.py").write_text(TASK.format(indent(rule, "    ")))
+    (folder / "rows.csv").write_text("x\n" + "".join(f"{row}\n" for row in range(600)))
+    return load_task(folder / "task.py"), str(folder / "rows.csv")
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "rows = [row for place, row in enumerate(rows) if bool(place % 5) == is_train]",
+        CUT,
+        SHUFFLED,
+        "rows = rows[:500] if is_train else rows[500:]",
+        "rows = rows[:-300] if is_train else rows[-300:]",
+        "rows = rows[:cut]",
+        "if not is_train: return None\nrows = rows[:cut]",
+    ],
+)
+def test_a_split_by_position_is_found_and_a_round_only_warns(tmp_path, rule):
+    assert find_dependence(*prepare(tmp_path, rule)) == POSITIONAL_SPLIT
+    assert POSITIONAL_SPLIT.sentence in refuse_rows_that_lean_on_others(*prepare(tmp_path, rule))
+
+
+@pytest.mark.parametrize("rule", [FIXED, f"random.Random(0).shuffle(rows)\n{FIXED}", f"{FIXED}\nrows *= 2", "pass"])
+def test_a_split_by_content_passes(tmp_path, rule):
+    assert find_dependence(*prepare(tmp_path, rule)) is None
+
+
+@pytest.mark.parametrize(("rule", "expected"), [(SHUFFLED, POSITIONAL_SPLIT), (FIXED, None)])
+def test_a_folder_with_one_file_per_example_is_tried(tmp_path, rule, expected):
+    task, _ = prepare(tmp_path, rule)
+    (tmp_path / "files").mkdir()
+    for row in range(50):
+        (tmp_path / f"files/{row}.txt").write_text(str(row))
+    assert find_dependence(task, str(tmp_path / "files")) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "reader"), [("rows.npy", "numpy.load(path)"), ("rows.parquet", "pandas.read_parquet(path).x")]
+)
+@pytest.mark.parametrize(
+    ("rule", "code"),
+    [
+        (CUT, "positional-split"),
+        (SHUFFLED, "positional-split"),
+        (f"{SHUFFLED}\nrows = numpy.array(rows) - numpy.mean(rows)", "dependent-rows"),
+        (f"rows = numpy.array(rows) / max(rows)\n{CUT}", "dependent-rows"),
+        (FIXED, None),
+    ],
+)
+def test_arrays_and_parquet_are_tried_and_a_round_only_warns(tmp_path, name, reader, rule, code):
+    values = np.random.default_rng(0).normal(size=300)
+    np.save(tmp_path / "rows.npy", values)
+    pd.DataFrame({"x": values, "note": "text"}).to_parquet(tmp_path / "rows.parquet")
+    source = TASK.format(indent(rule, "    ")).replace("path.read_text().split()[1:]", f"{reader}.tolist()")
+    (tmp_path / "task.py").write_text(f"import numpy, pandas\n{source}")
+    task, data = load_task(tmp_path / "task.py"), str(tmp_path / name)
+    notice = find_dependence(task, data)
+    assert (notice and notice.code) == code
+    warning = refuse_rows_that_lean_on_others(task, data)
+    assert notice.sentence in warning if code else warning is None
+
+
+@pytest.mark.lengthy
+def test_check_refuses_it_and_a_run_says_beside_its_epsilon_that_it_does_not_hold(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run("new", "trial", "--epsilon", 4, "--sites", 2)
+    task = tmp_path / "trial/task.py"
+    source = task.read_text().replace("for row in rows", "for row in range(len(rows))")
+    task.write_text(source.replace("crc32(row.tobytes()) % VALIDATION", "row % 3"))
+    checked = run("check", "trial/federation.toml")
+    assert checked.exit_code == 1
+    assert all(f"{line}\n" in checked.stdout for line in POSITIONAL_SPLIT.snippet)
+    finished = run("run", "trial/federation.toml", "--simulate", "--no-baselines", "--set", "rounds=2")
+    assert "δ = 1e-5, which does not hold" in text(finished)
+    summary = json.loads((tmp_path / "runs/trial-rounds=2/summary.json").read_text())
+    assert [notice["code"] for notice in summary["notices"]] == ["positional-split"]

@@ -1,0 +1,268 @@
+"""Tasks as people write them: several inputs and outputs, rows of different lengths, collate(), pretrained layers."""
+
+import weakref
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import Dataset, TensorDataset
+
+from fedbucket.exchange.errors import SettingsError, TaskError
+from fedbucket.learners.neural.collation import collate_examples, compute_loss
+from fedbucket.learners.neural.evaluation import evaluate, predictions
+from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.scoring import score, score_constant
+from fedbucket.learners.neural.training import count_correct
+from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, train_rounds, trainer
+
+X, Y = separable()
+
+
+class Pair(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.left, self.right = nn.Linear(2, 2), nn.Linear(2, 2)
+
+    def forward(self, image, clinical):
+        return self.left(image) + self.right(clinical)
+
+
+class OneDict(Pair):
+    def forward(self, batch):
+        return super().forward(batch["image"], batch["extra"]["clinical"])
+
+
+class TwoHeads(nn.Linear):
+    def forward(self, x):
+        output = super().forward(x)
+        return {"class": output[:, :2], "value": output[:, 2]}
+
+
+class Bag(nn.Linear):
+    def forward(self, tiles, mask=None):
+        mask = torch.ones(tiles.shape[:2]) if mask is None else mask
+        return super().forward((tiles * mask[..., None]).sum(1) / mask.sum(1, keepdim=True).clamp(min=1))
+
+
+def bags(*_):
+    return [(x.repeat(1 + at % 3, 1), y) for at, (x, y) in enumerate(zip(X, Y, strict=True))]
+
+
+def pad_bags(examples):
+    tiles, labels = zip(*examples, strict=True)
+    masks = [torch.ones(len(each)) for each in tiles]
+    return {"tiles": pad_sequence(tiles, True), "mask": pad_sequence(masks, True)}, torch.stack(labels)
+
+
+def stack_slices(examples):
+    return torch.cat([tiles for tiles, _ in examples]), torch.cat([y.expand(len(tiles)) for tiles, y in examples])
+
+
+def rows(make):
+    return lambda *_: [make(x, int(y)) for x, y in zip(X, Y, strict=True)]
+
+
+TASKS = {
+    "tuple": {"model": Pair, "data": rows(lambda x, y: ((x[:2], x[2:]), y))},
+    "keywords": {"model": Pair, "data": rows(lambda x, y: ({"clinical": x[2:].tolist(), "image": x[:2].numpy()}, y))},
+    "one dict": {"model": OneDict, "data": rows(lambda x, y: ({"image": x[:2], "extra": {"clinical": x[2:]}}, y))},
+    "two outputs": {
+        "model": lambda: TwoHeads(4, 3),
+        "data": rows(lambda x, y: (x, (y, x[1]))),
+        "loss": lambda out, to: (
+            functional.cross_entropy(out["class"], to[0]) + (out["value"] - to[1]).square().mean() / 9
+        ),
+        "metrics": lambda out, to: {"accuracy": (out["class"].argmax(1) == to[0]).float().mean()},
+    },
+    "different lengths": {"model": lambda: Bag(4, 2), "data": bags},
+    "collate": {"model": lambda: Bag(4, 2), "data": bags, "collate": pad_bags},
+    "several rows": {"model": lambda: nn.Linear(4, 2), "data": bags, "collate": stack_slices},
+}
+
+
+@pytest.mark.parametrize("privacy", ["none", pytest.param("dp-sgd", marks=pytest.mark.lengthy), "example"])
+@pytest.mark.parametrize("kind", TASKS)
+def test_it_trains(kind, privacy):
+    assert final_metrics(make_task(**TASKS[kind]), study(privacy, learning_rate=2.0))["accuracy"] > 0.8
+
+
+@pytest.mark.parametrize("kind", TASKS)
+def test_it_is_scored_with_an_interval_and_a_constant_baseline(kind):
+    task = make_task(**TASKS[kind])
+    module, data = train_rounds(task, study("none")), task.data("", "test")
+    scores, constant = score(task, module, data), score_constant(task, module, data, data)
+    assert (scores.rows, len(scores.partial)) == (96, 20)
+    assert scores.metrics["accuracy"] > 0.8 > 0.6 > constant.metrics["accuracy"] > 0.4
+
+
+def test_rows_of_different_lengths_give_the_loss_of_the_padded_batch_also_if_it_compares_rows():
+    def spread(output, target):
+        return (output[:, 0] * target).std()
+
+    module = Bag(4, 2)
+    tasks = [
+        make_task(**TASKS[kind], **own) for own in ({}, {"loss": spread}) for kind in ("different lengths", "collate")
+    ]
+    plain, padded, compared, compared_padded = (
+        compute_loss(task, module, collate_examples(task, bags()[:10]), "cpu").item() for task in tasks
+    )
+    assert (plain, compared) == pytest.approx((padded, compared_padded))
+
+
+def test_under_privacy_collate_never_sees_two_rows_in_training():
+    sizes = set()
+    task = make_task(**TASKS["collate"] | {"collate": lambda examples: sizes.add(len(examples)) or pad_bags(examples)})
+    settings = study("dp-sgd")
+    trainer(task, settings, deployed=True)(assignment(settings, initial_model(task, settings), is_first=True))
+    assert sizes == {1}
+
+
+def test_examples_of_one_shape_are_computed_together_in_spite_of_collate():
+    passes, module = [], Bag(4, 2)
+    module.register_forward_hook(lambda *_: passes.append(1))
+    task = make_task(model=lambda: module, data=lambda *_: bags()[::3] * 3, collate=pad_bags)
+    settings = study("example")
+    trainer(task, settings)(assignment(settings, initial_model(task, settings)))
+    assert len(passes) <= 96 / 16 + 5  # with the trials on synthetic rows
+
+
+def test_copies_of_an_example_s_rows_neither_narrow_an_interval_nor_count_twice():
+    module, task = nn.Linear(4, 2), make_task(**TASKS["several rows"])
+    single, fourfold = ([(x.repeat(times, 1), y) for x, y in zip(X, Y, strict=True)] for times in (1, 4))
+    assert score(task, module, fourfold) == score(task, module, single)
+    assert count_correct(task, module, bags(), "cpu", np.arange(96)) == (module(X).argmax(1) == Y).sum()
+
+
+@pytest.mark.parametrize("privacy", ["none", "client"])
+def test_a_frozen_weight_that_changes_in_a_later_round_fails_that_round(privacy):
+    def train(module, _, round_):
+        module[0].requires_grad_(round_ == 2)
+        functional.cross_entropy(module(X), Y).backward()
+        torch.optim.SGD(module.parameters(), lr=0.1).step()
+
+    task = make_task(model=pretrained, data=lambda *_: None, train=train)
+    train_rounds(task, study(privacy, rounds=2))
+    with pytest.raises(TaskError, match=r"frozen weight 0\.weight"):
+        train_rounds(task, study(privacy, rounds=3))
+
+
+def test_a_weight_that_training_adds_is_reported(caplog):
+    task = make_task(model=pretrained, data=lambda *_: None, train=lambda module, *_: module.append(nn.Linear(2, 2)))
+    settings = study("none")
+    trainer(task, settings)(assignment(settings, initial_model(task, settings)))
+    assert "added the weight 2.weight" in caplog.text
+
+
+def test_private_training_holds_few_lazy_rows():
+    alive, most = weakref.WeakSet(), []
+
+    class Files(Dataset):
+        def __len__(self):
+            return 400
+
+        def __getitem__(self, index):
+            alive.add(row := X[index % 96].repeat(2**14))
+            most.append(len(alive))
+            return row, index % 2
+
+    def unbatched(examples):
+        ((row, label),) = examples
+        alive.add(batch := row[None])
+        return batch, torch.tensor([label])
+
+    task, settings = (
+        make_task(model=lambda: nn.Linear(2**16, 2), data=lambda *_: Files(), collate=unbatched),
+        study("example", 400),
+    )
+    trainer(task, settings)(assignment(settings, initial_model(task, settings)))
+    assert len(most) >= 400
+    assert max(most) < 140  # 16 MiB of rows, each with its batch
+
+
+def test_ignored_labels_do_not_count_and_evaluation_takes_fewer_rows_of_large_outputs():
+    sizes = []
+
+    class Copy(nn.Module):
+        def forward(self, tokens):
+            sizes.append(len(tokens))
+            return functional.one_hot(tokens, 2**17).float().transpose(1, 2)
+
+    tokens = torch.arange(80).reshape(20, 4)
+    labels = torch.where(tokens % 4 < 2, tokens, -100)
+    labels[0, 0] = 7
+    task = make_task(model=Copy, data=print)
+    assert evaluate(task, Copy(), TensorDataset(tokens, labels), "cpu") == {"accuracy": 39 / 40}
+    assert max(sizes) == 8
+
+
+def test_a_task_s_own_metrics_get_padded_outputs_and_ignored_labels():
+    data = [(torch.ones(length, 2), torch.ones(length).long()) for length in (1, 3)]
+    output, target = predictions(make_task(model=nn.Identity, data=print), nn.Identity(), data, "cpu")
+    assert (output.sum(dim=2).tolist(), target.tolist()) == ([[2, 0, 0], [2, 2, 2]], [[1, -100, -100], [1, 1, 1]])
+
+
+def pretrained():
+    with torch.random.fork_rng([]):
+        torch.manual_seed(0)
+        norm = nn.BatchNorm1d(4)
+        norm.running_var.fill_(2.0)
+    return nn.Sequential(norm.requires_grad_(False), nn.Linear(4, 2))
+
+
+@pytest.mark.parametrize("privacy", ["dp-sgd", "example", "client"])
+def test_a_frozen_batch_norm_trains_and_keeps_its_statistics(privacy):
+    task = make_task(model=pretrained, data=lambda *_: TensorDataset(X, Y))
+    module = train_rounds(task, study(privacy, learning_rate=2.0))
+    assert evaluate(task, module, task.data("", "test"), "cpu")["accuracy"] > 0.8
+    assert module[0].running_var.tolist() == [2.0] * 4
+
+
+class Mixed(nn.Sequential):
+    def forward(self, x):
+        with torch.autocast("cpu", torch.bfloat16):
+            return super().forward(x).float()
+
+
+def test_a_model_under_autocast_trains_privately():
+    task = make_task(
+        model=lambda: Mixed(nn.Linear(4, 8), nn.LayerNorm(8), nn.Linear(8, 2)), data=lambda *_: TensorDataset(X, Y)
+    )
+    assert final_metrics(task, study("dp-sgd", learning_rate=0.5))["accuracy"] > 0.8
+    assert not torch.is_autocast_enabled("cpu")
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"), [("sgd", torch.optim.SGD), ("adam", torch.optim.Adam), ("adamw", torch.optim.AdamW)]
+)
+def test_weight_decay_and_a_schedule_are_those_of_torch(name, kind):
+    task = make_task(model=lambda: nn.Linear(4, 2), data=lambda *_: TensorDataset(X, Y))
+    train = {"optimizer": name, "learning_rate": 0.1, "weight_decay": 0.5, "local_epochs": 2}
+    expected = train_rounds(task, study("none", rounds=1, learning_rate=1e-30))
+    for factor in (0.5, 1, 0.75, 0.25):
+        optimizer = kind(expected.parameters(), lr=0.1 * factor, weight_decay=0.5)
+        for _ in range(2):
+            optimizer.zero_grad()
+            functional.cross_entropy(expected(X), Y).backward()
+            optimizer.step()
+    trained = train_rounds(task, study("none", rounds=4, schedule="cosine", warmup_rounds=1, **train))
+    torch.testing.assert_close(trained.weight, expected.weight)
+
+
+def test_dp_sgd_follows_the_schedule_and_decays_weights():
+    task = make_task(model=lambda: nn.Linear(4, 2), data=lambda *_: TensorDataset(X, Y))
+
+    def step(round_, **train):
+        settings = study("dp-sgd", rounds=4, learning_rate=1e-3, optimizer="adamw", **train)
+        return trainer(task, settings)(assignment(settings, initial_model(task, settings), round_)).difference["weight"]
+
+    assert step(3, schedule="linear") == pytest.approx(step(3) / 4, rel=0.02, abs=1e-6)
+    assert abs(step(0, weight_decay=100.0)).max() > 10 * abs(step(0)).max()
+
+
+@pytest.mark.parametrize("train", [{"weight_decay": 0.1}, {"schedule": "linear"}, {"optimizer": "adamw"}])
+def test_the_full_batch_mechanism_refuses_what_its_sensitivity_does_not_cover(train):
+    with pytest.raises(SettingsError, match="dp-sgd"):
+        study("example", **train)

@@ -1,0 +1,98 @@
+"""What ranks refuse, how they divide slots, and how long they wait."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from itertools import product
+from threading import Event
+
+import numpy as np
+import pytest
+
+from fedbucket.deployment.torchrun import _LOOPBACK, Launch, choose_rendezvous, find_approved_task, find_launch
+from fedbucket.exchange.errors import ConsentRefused, RankLost, SettingsError
+from fedbucket.exchange.settings import read_client
+from fedbucket.exchange.settings.client import Torchrun
+from fedbucket.learners.neural.rank_group import RankGroup
+from fedbucket.learners.neural.rank_sums import divide_slots
+from tests.support.patience import PATIENCE
+from tests.support.settings import client_settings, federation_settings
+from tests.support.studies.member_folders import MemberFolders, run
+
+
+def test_every_slot_is_in_one_span_of_whole_micro_batches():
+    for slots, micro_batch, ranks in product(range(16, 700, 16), (1, 16, 48, 1024), (2, 3, 8)):
+        spans = [range(slots)[span] for span in divide_slots(0, slots, micro_batch, ranks)]
+        assert [slot for span in spans for slot in span] == list(range(slots))
+        assert all(span.start % micro_batch == 0 for span in spans if span)
+
+
+def test_several_machines_need_a_trusted_network():
+    launch = Launch(rank=0, size=4, local_rank=0, local_size=2)
+    with pytest.raises(SettingsError, match="trusted_network = true"):
+        choose_rendezvous(launch, Torchrun(), {"MASTER_ADDR": "127.0.0.1"})
+    assert choose_rendezvous(launch, Torchrun(trusted_network=True), {}) is None
+
+
+def test_ranks_do_not_meet_in_a_folder_that_others_can_change(tmp_path):
+    tmp_path.chmod(0o777)
+    for file in ("", str(tmp_path / "attempt_0/0/error.json")):
+        with pytest.raises(SettingsError, match="private log folder"):
+            choose_rendezvous(Launch(0, 2, 0, 2), Torchrun(), {"TORCHELASTIC_ERROR_FILE": file})
+
+
+def test_one_rank_is_an_ordinary_job_and_incomplete_variables_are_refused():
+    assert find_launch({"RANK": "0", "WORLD_SIZE": "1"}) is None
+    with pytest.raises(SettingsError, match="LOCAL_RANK"):
+        find_launch({"RANK": "1", "WORLD_SIZE": "2"})
+
+
+@pytest.mark.parametrize("command", ["run", "client run", "parent run"])
+def test_commands_that_every_rank_would_repeat_are_refused(command):
+    result = run(*command.split(), "any.toml", env={"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "2"})
+    assert result.exit_code == 1
+    assert "fedbucket client job" in result.output
+
+
+def test_a_rank_runs_no_task_for_other_settings_than_the_agreed_ones(tmp_path):
+    client = client_settings("alder", federation_settings())
+    assert find_approved_task(tmp_path, client, federation_settings()) == "task.py"
+    with pytest.raises(ConsentRefused):
+        find_approved_task(tmp_path, client, federation_settings(rounds=9))
+
+
+@pytest.mark.lengthy
+def test_a_members_rank_needs_the_approval_of_exactly_this_study(tmp_path):
+    members = MemberFolders(tmp_path)
+    settings, client = members.start(), read_client(members.file("alder"))
+    with pytest.raises(ConsentRefused):
+        find_approved_task(tmp_path, client, settings)
+    members.approve("alder")
+    assert find_approved_task(tmp_path, client, settings) == "table"
+    other_code = settings.model_copy(update={"study": settings.study.model_copy(update={"task_sha256": "7" * 64})})
+    with pytest.raises(ConsentRefused, match="no approval"):
+        find_approved_task(tmp_path, client, other_code)
+
+
+@pytest.mark.lengthy
+def test_the_timeout_ends_a_silent_rank_but_not_an_idle_one(tmp_path, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", _LOOPBACK)
+    is_asked, may_reply = Event(), Event()
+
+    def answer(frames):
+        is_asked.set()
+        may_reply.wait(PATIENCE)
+        return frames
+
+    with ThreadPoolExecutor() as pool:
+        other = pool.submit(lambda: RankGroup(1, 2, tmp_path / "store", timeout=0.05).serve(answer))
+        group = RankGroup(0, 2, tmp_path / "store", timeout=PATIENCE)
+        time.sleep(0.5)
+        group.request(1, [np.arange(3)])
+        assert is_asked.wait(PATIENCE)
+        group._timeout = timedelta(seconds=0.05)
+        with pytest.raises(RankLost, match=r"torchrun\.timeout"):
+            group.read_reply(1)
+        del group
+        may_reply.set()
+        assert isinstance(other.exception(PATIENCE), RankLost)

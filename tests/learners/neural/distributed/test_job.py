@@ -1,0 +1,229 @@
+"""`fedbucket client job` under a real torchrun. One launch serves all studies, and restarts once after rank 1 dies."""
+
+import json
+import os
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.stores import exists
+from fedbucket.operations.start import first_model
+from tests.support.patience import PATIENCE
+from tests.support.settings import federation_settings
+from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders
+
+pytestmark = pytest.mark.lengthy
+
+TASK = """
+import os, torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+random = torch.Generator().manual_seed(0)
+X, Y = torch.randn(301, 4, generator=random), torch.randint(3, (301,), generator=random)
+
+def model():
+    return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 3))
+
+def data(source, split):
+    return rows() if split == "train" else None
+
+def rows():
+    return TensorDataset(X, Y)
+"""
+LAZY = "def rows(): return list(zip(X, Y))\n"
+PERSONS = """
+def rows(): return [(X[i : i + 1 + i % 3], Y[i : i + 1 + i % 3]) for i in range(290)]
+def collate(persons): return tuple(map(torch.cat, zip(*persons)))
+"""
+GENERAL = """
+X[200:240, 0] = 777
+class Branching(nn.Linear):
+    def forward(self, x):
+        if x[0, 0].item() == 777:
+            raise ValueError("a bad row")
+        return super().forward(x)
+def model(): return Branching(4, 3)
+"""
+SPECTRAL = "def model(): return nn.utils.parametrizations.spectral_norm(nn.Linear(4, 3))\n"
+OTHER_ROWS = "def rows(): return TensorDataset(X.roll(int(os.environ['RANK']), 0), Y)\n"
+DYING = """
+loads = []
+class Rows(list):
+    def __getitem__(self, index):
+        loads.append(index)  # 300 for the digest, and at most 64 for each span
+        if len(loads) > 380 and (os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]) == ("1", "0"):
+            os.kill(os.getpid(), 9)
+        return super().__getitem__(index)
+def rows(): return Rows(zip(X, Y))
+"""
+ONE_STEP = PRIVACY | {"epsilon": 1.0}
+DP_SGD = ONE_STEP | {"mechanism": "dp-sgd", "sampling_probability": 0.5}
+FEDERATIONS = {
+    "stacked": ("", ONE_STEP),
+    "lazy": (LAZY, ONE_STEP),
+    "persons": (PERSONS, ONE_STEP),
+    "general": (GENERAL, ONE_STEP),
+    "sgd-spectral": (SPECTRAL, DP_SGD),
+    "other-rows": (OTHER_ROWS, ONE_STEP),
+    "dying": (DYING, ONE_STEP),
+    "sgd-lazy": (LAZY, DP_SGD),  # begins when rank 1 is dead
+}
+DIVIDED = ["stacked", "lazy", "persons", "general", "sgd-spectral", "sgd-lazy", "grove.task", "grove.mlp"]
+AGREEMENT = """[[agreement]]
+federation = "{settings.name}"
+task = "{settings.name}.py"
+parent = "{parent}"
+settings_sha256 = "{settings.sha256}"
+mechanisms = ["{settings.privacy.mechanism}"]
+max_epsilon = 1.0
+"""
+
+
+def start_studies(members):
+    task = members.root / "alder/tasks/own.py"
+    task.parent.mkdir()
+    task.write_text(TASK)
+    members.start("task", {"task_sha256": sha256(task.read_bytes())}, task=task, table=None, privacy=ONE_STEP)
+    members.start("mlp", table=TABLE | {"model": "mlp", "holdout": "divided"}, privacy=ONE_STEP)
+    members.start("additive", privacy=ONE_STEP)
+    for study in ("task", "mlp", "additive"):
+        approved = members.approve("alder", study)
+        assert approved.exit_code == 0, approved.output
+    members.sweep("alder")
+    parent_rounds.sweep(parent_rounds.Parent(members.bucket, None, 540), "timer")
+
+
+def start_federation(members, name):
+    code, privacy = FEDERATIONS[name]
+    task = members.root / "alder" / f"{name}.py"
+    task.write_text(TASK + code)
+    roster = [{"id": "alder", "examples": 301}]
+    settings = federation_settings(rounds=1, quorum=1, name=name, privacy=privacy, client=roster)
+    parent_rounds.start(members.bucket, settings, first_model(task, settings))
+    return AGREEMENT.format(settings=settings, parent=members.bucket.url)
+
+
+class OneMember(MemberFolders):
+    def sweep(self, client):
+        if client == "alder":
+            super().sweep(client)
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory):
+    members = OneMember(tmp_path_factory.mktemp("ranks"), ["alder"], budget=20.0)
+    start_studies(members)
+    agreements = "".join(start_federation(members, name) for name in FEDERATIONS)
+    environment = os.environ | {
+        "FEDBUCKET_CLIENT": "micro_batch = 16\n" + members.file("alder").read_text() + agreements,
+        "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
+        "GLOO_SOCKET_IFNAME": "no-such-interface",  # must be replaced by loopback
+        "TMPDIR": str(members.root),
+    }
+    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--max-restarts=1"]
+    command += ["--rdzv-backend=c10d", "--rdzv-conf=store_type=file", "--local-addr=127.0.0.1"]
+    command += [Path(__file__).with_name("observed_job.py")]
+    folder = members.root / "alder"
+    with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            log = process.communicate(timeout=PATIENCE)[0]
+        finally:
+            process.terminate()
+    (folder / "job.log").write_text(log)
+    assert process.returncode == 1, log
+    (failure,) = json.loads(log.splitlines()[-1])["message"].split("; ")  # all other studies have recovered
+    assert "other-rows: round 0 has failed" in failure
+    observed = [json.loads(line) for line in (folder / "observed.jsonl").read_text().splitlines()]
+    return SimpleNamespace(members=members, log=log, observed=observed)
+
+
+def select(job, **fields):
+    selected = [each for each in job.observed if fields.items() <= each.items()]
+    assert selected, job.log
+    return selected
+
+
+@pytest.mark.parametrize("study", DIVIDED)
+def test_two_ranks_give_the_sum_of_one_process(job, study):
+    sums = select(job, kind="sum", study=study)
+    assert max(each["error"] for each in sums) < 1e-13
+    own_share = sum(each["share"] for each in select(job, kind="span", study=study)) / len(sums)
+    assert 0.4 < own_share < 0.6
+
+
+def test_examples_that_fail_are_counted_over_all_ranks(job):
+    assert select(job, kind="sum", study="general")[0]["zeros"] == [40, 40]
+    assert "40 of 301 examples count as 0" in job.log
+
+
+def test_a_dead_rank_is_an_error_and_the_round_resumes_at_once(job):
+    assert "RankLost: rank 1 has ended" in job.log
+    assert "round 0 of dying resumes from checkpoint" in job.log
+    assert "round 0 of sgd-lazy resumes from checkpoint" in job.log
+    (resumed,) = select(job, kind="sum", study="dying")
+    assert resumed["error"] < 1e-5  # the checkpoint has other slots, which round differently
+
+
+def test_each_round_is_charged_once_and_only_rank_0_opens_a_bucket(job):
+    answered = [*DIVIDED, "dying", "grove.additive"]
+    charges = Ledger(job.members.member("alder").state, "data").chain().charges.values()
+    assert Counter(each.federation for each in charges) == Counter(answered)
+    assert all(exists(job.members.bucket, str(keys.Answer(name, "alder", 0))) for name in answered)
+    assert {each["rank"] for each in select(job, kind="bucket")} == {0}
+
+
+def test_ranks_with_other_rows_send_nothing(job):
+    assert "ranks 0 and 1 differ in their rows" in job.log
+    assert not exists(job.members.bucket, str(keys.Answer("other-rows", "alder", 0)))
+
+
+def test_a_study_that_is_not_divided_says_so(job):
+    assert "grove.additive: rank 0 computes this study alone" in job.log
+
+
+def test_no_rank_or_round_repeats_the_random_numbers_of_dropout(job):
+    draws = [tuple(each["draw"]) for each in select(job, kind="span")]
+    assert len(set(draws)) == len(draws)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_gloo_listens_on_loopback_and_torchrun_nowhere(job):
+    listeners = select(job, kind="listeners")[0]
+    assert set(listeners["own"]) == {"0100007F"}
+    assert listeners["torchrun"] == []
+
+
+HANGING_UP = """
+import signal, time
+loads = []
+class Rows(list):
+    def __getitem__(self, index):
+        loads.append(index)  # as in DYING: this load is in the middle of the sum
+        if len(loads) == 380 and os.environ["RANK"] == "1":
+            os.kill(os.getppid(), signal.SIGHUP)
+            time.sleep(2)  # until torchrun has passed it on
+        return super().__getitem__(index)
+def rows(): return Rows(zip(X, Y))
+"""
+
+
+def test_a_hangup_of_torchrun_pauses_the_round_at_a_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setitem(FEDERATIONS, "hangup", (HANGING_UP, ONE_STEP))
+    members = OneMember(tmp_path, ["alder"], budget=20.0)
+    settings = "micro_batch = 16\n" + members.file("alder").read_text() + start_federation(members, "hangup")
+    variables = {"FEDBUCKET_CLIENT": settings, "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "TMPDIR": str(tmp_path)}
+    command = ["nohup", sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"]
+    command += ["--rdzv-conf=store_type=file", "--local-addr=127.0.0.1", "-m", "fedbucket", "client", "job"]
+    folder = members.root / "alder"
+    done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, timeout=PATIENCE)
+    assert b'"outcome": "paused"' in done.stdout
+    assert b"RankLost" not in done.stdout

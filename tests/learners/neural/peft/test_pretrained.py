@@ -1,0 +1,156 @@
+"""Models of Hugging Face as their users write them: PEFT adapters in and out, and a ResNet with frozen batch norms."""
+
+import json
+
+import pytest
+import torch
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+from fedbucket.exchange.errors import InvalidTensorFile, TaskError
+from fedbucket.exchange.model_file import PERSONALIZED
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.neural.first_model import first_model_of
+from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.task import load_task
+from fedbucket.operations.start import given_model
+from tests.support.neural.tasks import final_metrics, make_task, study, train_rounds
+
+transformers = pytest.importorskip("transformers", reason="transformers is not installed")
+peft = pytest.importorskip("peft", reason="peft is not installed")
+pytestmark = pytest.mark.lengthy
+
+TASK = """
+import torch
+from peft import LoraConfig, get_peft_model
+from transformers import GPT2Config, GPT2LMHeadModel
+
+def base():
+    with torch.random.fork_rng([]):
+        torch.manual_seed(0)
+        return GPT2LMHeadModel(GPT2Config(vocab_size=12, n_embd=16, n_layer=1, n_head=2, bos_token_id=0,
+        eos_token_id=0))
+
+def model():
+    return get_peft_model(base(), LoraConfig(r=2, lora_alpha=ALPHA, target_modules=["c_attn"], fan_in_fan_out=True))
+
+def data(source, split):
+    return [{"input_ids": [at % 12, 3, 4], "labels": [-100, -100, 4]} for at in range(32)]
+"""
+
+
+def write_task(folder, alpha=8, more=""):
+    (path := folder / f"task{alpha}.py").write_text(TASK.replace("ALPHA", str(alpha)) + more)
+    return load_task(path)
+
+
+def export(task, module, folder, metadata=None):
+    weights = {name: each.detach().numpy() for name, each in module.state_dict().items()}
+    (folder / "model.safetensors").write_bytes(layout.dump(weights, metadata or {}))
+    words = ["export", str(folder / "model.safetensors"), "--to", "peft", "--task", str(task.path)]
+    result = CliRunner().invoke(main, [*words, "--out", str(folder / "adapter")])
+    assert result.exit_code == 0, result.output
+    return folder / "adapter"
+
+
+def test_a_privately_trained_adapter_loads_in_peft_and_starts_another_federation(tmp_path):
+    task, settings = write_task(tmp_path), study("dp-sgd", 32, rounds=1)
+    trained = train_rounds(task, settings).eval()
+    adapter, tokens = export(task, trained, tmp_path), torch.tensor([[1, 3, 4]])
+    loaded = peft.PeftModel.from_pretrained(task.module.base(), adapter).eval()
+    assert torch.equal(loaded(input_ids=tokens).logits, trained(input_ids=tokens).logits)
+    assert not torch.equal(loaded(input_ids=tokens).logits, task.module.base().eval()(input_ids=tokens).logits)
+    for given in (adapter, adapter / "adapter_model.safetensors"):
+        first = layout.load(first_model_of(task, settings, given))
+        assert all("lora_" in name and (trained.state_dict()[name].numpy() == first[name]).all() for name in first)
+    with pytest.raises(TaskError, match=r"lora_alpha is 8, model\(\) has 4"):
+        first_model_of(write_task(tmp_path, alpha=4), settings, adapter)
+    with pytest.raises(InvalidTensorFile, match="--task"):
+        given_model(adapter, settings)
+
+
+def test_a_head_beside_the_adapter_is_exported_and_loaded_too(tmp_path):
+    head = (
+        "\nadapted = model\ndef model(): return torch.nn.ModuleDict({'body': adapted(), 'head': torch.nn.Linear(2, 2)})"
+    )
+    task = write_task(tmp_path, more=head)
+    adapter = export(task, module := task.model(5), tmp_path)
+    first = layout.load(first_model_of(task, study("none"), adapter))
+    assert (first["head.weight"] == module["head"].weight.detach().numpy()).all()
+
+
+def test_a_personalised_adapter_stays_marked_and_private_and_starts_no_private_federation(tmp_path):
+    task = write_task(tmp_path)
+    export(task, task.model(5), tmp_path)  # an earlier, readable export is replaced
+    adapter = export(task, task.model(5), tmp_path, {PERSONALIZED: "a"})
+    assert {path.stat().st_mode & 0o777 for path in adapter.iterdir()} == {0o600}
+    peft.PeftModel.from_pretrained(task.module.base(), adapter)
+    for given in (adapter, adapter / "adapter_model.safetensors"):
+        with pytest.raises(InvalidTensorFile, match="personalised"):
+            first_model_of(task, study("dp-sgd", 32), given)
+    assert first_model_of(task, study("none"), adapter)
+
+
+def test_a_pickled_adapter_is_not_read(tmp_path):
+    (tmp_path / "adapter_model.bin").write_bytes(b"\x80\x02")
+    with pytest.raises(InvalidTensorFile, match=r"expected adapter_model\.safetensors"):
+        first_model_of(write_task(tmp_path), study("none"), tmp_path)
+
+
+def resnet():
+    config = transformers.ResNetConfig(embedding_size=8, hidden_sizes=[8, 16], depths=[1, 1], layer_type="basic")
+    with torch.random.fork_rng([]):
+        torch.manual_seed(0)
+        model = transformers.ResNetForImageClassification(config)
+    for layer in model.modules():
+        if isinstance(layer, torch.nn.BatchNorm2d):
+            layer.requires_grad_(False)
+    return model
+
+
+def images(*_):
+    return [{"pixel_values": torch.full((3, 16, 16), 2.0 * (at % 2) - 1), "labels": at % 2} for at in range(32)]
+
+
+@pytest.mark.parametrize("privacy", ["none", "example"])
+def test_a_resnet_with_frozen_batch_norms_trains(privacy):
+    settings = study(privacy, 32, rounds=12, learning_rate=0.2)
+    assert final_metrics(make_task(model=resnet, data=images), settings)["accuracy"] == 1
+
+
+def test_the_first_model_names_its_buffers_only_for_a_server_optimizer():
+    task, plain = make_task(model=resnet, data=images), study("none")
+    momentum = type(plain).model_validate_json(
+        json.dumps(plain.model_dump(mode="json") | {"strategy": {"name": "fedavgm"}})
+    )
+    assert "buffers" not in layout.layout_of(initial_model(task, plain)).metadata
+    named = json.loads(layout.layout_of(initial_model(task, momentum)).metadata["buffers"])
+    assert {name.rpartition(".")[2] for name in named} == {"running_mean", "running_var"}
+
+
+CLASSIFIER = """
+import torch
+from peft import LoraConfig, get_peft_model
+from transformers import AutoModelForSequenceClassification
+
+def model():
+    base = AutoModelForSequenceClassification.from_pretrained({base!r}, num_labels={classes})
+    return get_peft_model(base, LoraConfig(task_type="SEQ_CLS", r=2, init_lora_weights=False))
+
+def data(source, split):
+    return None
+"""
+
+
+@pytest.mark.parametrize(("classes", "has_pooler", "needs_base"), [(2, True, False), (3, True, True), (2, False, True)])
+def test_an_exported_classifier_loads_without_further_arguments(tmp_path, classes, has_pooler, needs_base):
+    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
+    encoder = transformers.BertModel(transformers.BertConfig(vocab_size=12, **sizes), add_pooling_layer=has_pooler)
+    encoder.save_pretrained(tmp_path / "encoder")
+    (tmp_path / "task.py").write_text(CLASSIFIER.format(base=str(tmp_path / "encoder"), classes=classes))
+    task = load_task(tmp_path)
+    trained, tokens = task.model(5).eval(), torch.tensor([[1, 3, 4]])
+    adapter = export(task, trained, tmp_path)
+    loaded = peft.AutoPeftModelForSequenceClassification.from_pretrained(adapter).eval()
+    torch.testing.assert_close(loaded(input_ids=tokens).logits, trained(input_ids=tokens).logits, atol=1e-8, rtol=1e-5)
+    assert (adapter / "base").exists() == needs_base

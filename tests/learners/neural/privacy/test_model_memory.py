@@ -1,0 +1,195 @@
+"""Whatever a model or its loss remembers, one row keeps its bound: on every path, with every data set and mechanism."""
+
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import Subset, TensorDataset, default_collate
+
+import fedbucket
+from fedbucket.learners.neural.correct_count import count_correct
+from fedbucket.learners.neural.per_example.model_state import ModelState
+from fedbucket.learners.neural.per_example.path_choice import copy_trained
+from fedbucket.learners.neural.private_steps import DpSgd, dp_sgd, one_step
+from fedbucket.learners.neural.private_training import private_rows
+from tests.support.federations.connected import EXAMPLES, Federation, poll
+from tests.support.neural.tasks import make_task, separable, study, train_rounds, trainer
+
+pytestmark = pytest.mark.lengthy
+
+ROWS = 192
+CANARY = 100
+WARM_UP = 4  # calls, which outlast the trials that choose a path
+STEPS = 2
+
+
+class Remembering(nn.Module):
+    """Centres its input by what `remember` keeps. The gradient of its first score is that input."""
+
+    def __init__(self, remember, path):
+        super().__init__()
+        self.remember = remember
+        self.path = path
+        self.layer = nn.Linear(1, 2, bias=False)
+        self.layer.weight.data = torch.tensor([[1.0], [0.0]])
+        self.buffer = nn.Buffer(torch.zeros(1))
+        self.calls = 0
+        self.mean = torch.zeros(1)
+        self.history = {"inputs": []}
+
+    def forward(self, x):
+        if self.path == "general":
+            x.sum().item()  # which cannot be vectorised
+        centred = x - self.mean - self.buffer - sum(self.history["inputs"])
+        self.calls += 1
+        if self.calls > WARM_UP:
+            self.remember(self, x.detach().mean(0))
+        if self.path == "untapped":
+            return centred @ self.layer.weight.T
+        return self.layer(centred)
+
+
+class RememberingLoss:
+    """Centres a score by its running mean after a warm-up."""
+
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+        self.mean = torch.zeros(())
+
+    def forward(self, output, _):
+        score = output[:, 0].mean()
+        loss = (score - self.mean) ** 2
+        self.calls += 1
+        if self.calls > WARM_UP:
+            self.mean = 0.9 * self.mean + 0.1 * score.detach()
+        return loss
+
+    __call__ = forward
+
+
+class RememberingLossModule(RememberingLoss, nn.Module):
+    __call__ = nn.Module.__call__
+
+
+class CountingLoss(nn.CrossEntropyLoss):
+    calls = 0
+
+    def forward(self, output, target):
+        self.calls += 1
+        return super().forward(output, target)
+
+
+MEMORIES = {
+    "running mean": lambda model, x: setattr(model, "mean", 0.9 * model.mean + 0.1 * x),
+    "buffer": lambda model, x: setattr(model, "buffer", model.buffer + x),
+    "nested list": lambda model, x: model.history["inputs"].append(x),
+    "hook": lambda model, x: model.register_forward_pre_hook(lambda _, inputs: inputs[0] - x),
+}
+DATA_SETS = {
+    "tensors": lambda rows: rows,
+    "subset": lambda rows: Subset(rows, range(len(rows))),
+    "list": list,
+    "collated": list,
+}
+
+
+def make_data(kind, rows=ROWS, canary=CANARY, **own_functions):
+    """Return a task and a data set in which only the canary has a gradient."""
+    inputs = torch.zeros(rows, 1)
+    inputs[canary] = 1000
+    dataset = DATA_SETS[kind](TensorDataset(inputs, torch.zeros(rows, dtype=torch.long)))
+    functions = {"model": nn.Identity, "data": lambda *_: dataset, "loss": lambda output, _: output[:, 0].sum()}
+    if kind == "collated":
+        functions["collate"] = default_collate
+    return make_task(**functions | own_functions), dataset
+
+
+def take_one_step(*arguments, own):
+    step = partial(one_step, learning_rate=ROWS, clip_norm=1.0, declared_examples=ROWS, micro_batch=16)
+    return step(*arguments, slots=np.arange(ROWS), own=own)
+
+
+def take_dp_sgd_steps(*arguments, own):
+    settings = DpSgd(1.0, 1.0, 1.0, STEPS, learning_rate=ROWS / STEPS, declared_examples=ROWS, micro_batch=16)
+    return dp_sgd(*arguments, settings, normals=np.zeros, uniforms=np.zeros, own=own)
+
+
+@pytest.mark.parametrize("train", [take_one_step, take_dp_sgd_steps])
+@pytest.mark.parametrize("data_set", DATA_SETS)
+@pytest.mark.parametrize("path", ["tapped", "untapped", "general"])
+@pytest.mark.parametrize("memory", MEMORIES)
+def test_one_row_moves_a_step_by_one_clip_norm(memory, path, data_set, train):
+    model = Remembering(MEMORIES[memory], path)
+    own = copy_trained(model)
+    task, dataset = make_data(data_set)
+    micro_batch = None if data_set == "collated" else 16  # without one, collated rows share passes
+
+    moved = train(model, task.loss, *private_rows(task, dataset, "cpu", micro_batch), own=own)
+
+    assert moved["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
+    assert model.calls == 0
+    assert all(own.verdicts.values()) == (path != "general")
+
+
+@pytest.mark.parametrize("data_set", DATA_SETS)
+@pytest.mark.parametrize("path", ["tapped", "general"])
+@pytest.mark.parametrize("memory", MEMORIES)
+def test_one_row_changes_no_other_answer_of_a_noised_accuracy(memory, path, data_set):
+    task, dataset = make_data(data_set, rows=448, canary=300)
+    model = Remembering(MEMORIES[memory], path)
+    assert count_correct(task, model, dataset, "cpu", np.arange(448)) == 448
+
+
+@pytest.mark.parametrize("train", [take_one_step, take_dp_sgd_steps])
+@pytest.mark.parametrize("data_set", DATA_SETS)
+@pytest.mark.parametrize("path", ["tapped", "untapped", "general"])
+@pytest.mark.parametrize("kind", [RememberingLoss, RememberingLossModule])
+def test_a_loss_remembers_no_row(kind, path, data_set, train):
+    model = Remembering(lambda *_: None, path)
+    own = copy_trained(model)
+    loss = kind()
+    task, dataset = make_data(data_set, loss=loss)
+
+    moved = train(model, task.loss, *private_rows(task, dataset, "cpu", 16), own=own)
+
+    assert moved["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
+    assert loss.calls == 0
+    assert loss.mean == 0
+    assert all(own.verdicts.values()) == (path != "general")
+
+
+def make_linear_task(loss):
+    rows = TensorDataset(*separable())
+    return make_task(model=lambda: nn.Linear(4, 2), data=lambda _, split: rows if split == "train" else None, loss=loss)
+
+
+def test_the_checks_leave_no_real_row_in_a_loss():
+    loss = CountingLoss()
+    settings = study("example")
+    trainer(make_linear_task(loss), settings).look(settings)
+    assert loss.calls == 0
+
+
+def test_a_loss_keeps_its_state_without_privacy():
+    loss = CountingLoss()
+    train_rounds(make_linear_task(loss), study("none"))
+    assert loss.calls > 0
+
+
+def test_a_scripts_loss_is_restored_without_the_connection_that_it_holds(tmp_path):
+    model = nn.Linear(4, 2)
+    fedbucket.new_from_model(tmp_path / "loop", model, EXAMPLES, rounds=2)
+    federation = Federation(tmp_path)
+    loss = CountingLoss()
+    loss.connection = federation.connect()
+
+    assert poll(loss.connection).train(model, separable(300), loss.forward)
+    assert loss.calls == 0
+    assert federation.count_charges() == 1
+
+    with ModelState(model, loss=loss).isolate():
+        loss.connection.trainer.has_exposed_weights = "changed"
+    assert loss.connection.trainer.has_exposed_weights == "changed"

@@ -1,0 +1,259 @@
+"""Batch and spectral normalisation under privacy: the model that is loaded is the model that was trained."""
+
+import numpy as np
+import pytest
+import torch
+from click.testing import CliRunner
+from safetensors.torch import load
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import TensorDataset
+
+import fedbucket
+from fedbucket.commands import main
+from fedbucket.exchange.errors import InvalidTensorFile, TaskError, UnsupportedModel
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.neural.baseline import ADAM, TimeLimit, train_to_convergence
+from fedbucket.learners.neural.batch_norm import convert_batch_norms
+from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.peft_export import save_adapter
+from fedbucket.learners.neural.task import load_task
+from fedbucket.learners.neural.weights import arrays_of, load_into
+from fedbucket.learners.tasks.normalisation import GROUPS, count_treatments
+from tests.support.neural.tasks import assignment, make_task, separable, study, train_rounds, trainer
+
+X, Y = separable()
+SPECTRAL_NORMS = [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm]
+
+
+def task_with(middle, **functions):
+    def model():
+        return nn.Sequential(nn.Linear(4, 8), middle(), nn.Linear(8, 2))
+
+    return make_task(model=model, data=lambda *_: TensorDataset(X, Y), **functions)
+
+
+def new():
+    return nn.BatchNorm1d(8)
+
+
+def pretrained():
+    layer = new()
+    layer.running_var.fill_(0.5)
+    return layer
+
+
+def treatments(model):
+    return count_treatments(layout.load(model), keeps_statistics=True)
+
+
+@pytest.mark.parametrize(
+    ("layer", "choice", "expected"),
+    [
+        (new, "auto", {"group": 1}),
+        (pretrained, "auto", {"stored": 1}),
+        (new, "stored", {"stored": 1}),
+        (pretrained, "group", {"group": 1}),
+        (lambda: nn.Sequential(new(), pretrained()), "auto", {"group": 1, "stored": 1}),
+        (lambda: new().requires_grad_(False), "group", {"stored": 1}),
+        (lambda: nn.BatchNorm1d(8, affine=False, track_running_stats=False), "auto", {"group": 1}),
+    ],
+)
+@pytest.mark.parametrize("privacy", ["example", "client"])
+@pytest.mark.lengthy
+def test_batch_normalisation_trains_without_an_edit(layer, choice, expected, privacy):
+    task, settings = task_with(layer), study(privacy, rounds=6, learning_rate=0.5, batch_norm=choice)
+    assert treatments(initial_model(task, settings)) == expected
+    assert (train_rounds(task, settings).eval()(X).argmax(1) == Y).float().mean() > 0.8
+
+
+def test_initial_weights_decide_the_treatment_for_every_site():
+    task, settings = task_with(new), study("example")
+    model = initial_model(task, settings, arrays_of(task_with(pretrained).model(0).state_dict()))
+    assert treatments(model) == {"stored": 1}
+    assert trainer(task, settings)(assignment(settings, model)).difference["1.weight"].any()
+
+
+@pytest.mark.parametrize("privacy", ["none", "example"])
+def test_a_converted_model_stays_converted_as_initial_weights(privacy):
+    converted = layout.load(initial_model(task_with(new), study("example")))
+    assert treatments(initial_model(task_with(new), study(privacy), converted)) == {"group": 1}
+
+
+def test_without_privacy_and_in_baselines_the_model_is_the_user_s():
+    task = task_with(new)
+    assert "1.running_mean" in layout.load(initial_model(task, study("none")))
+    baseline = train_to_convergence(task, [TensorDataset(X, Y)], ADAM, 0, "cpu", TimeLimit(0, lambda: 0))
+    assert baseline[1].running_mean.any()
+
+
+@pytest.mark.parametrize(("sent", "agreed"), [("stored", "group"), ("group", "stored")])
+def test_a_site_refuses_another_treatment_than_the_agreed_one(sent, agreed):
+    task, settings = task_with(pretrained), study("example", batch_norm=agreed)
+    with pytest.raises(UnsupportedModel, match="layer '1'"):
+        trainer(task, settings)(assignment(settings, initial_model(task, study("example", batch_norm=sent))))
+
+
+@pytest.mark.parametrize("groups", [0, 3, 1.0, [1, 2]])
+def test_impossible_groups_in_a_file_are_refused(groups):
+    arrays = layout.load(initial_model(task_with(new), study("example"))) | {f"1.{GROUPS}": np.array(groups)}
+    with pytest.raises(InvalidTensorFile, match="divides the 8 channels"):
+        load_into(task_with(new).model(0), layout.dump(arrays, {}))
+
+
+def test_a_task_s_own_training_keeps_the_stored_statistics():
+    variances = []
+
+    def train(model, *_):
+        model.train()(X)
+        model[0].bias.data += 1
+        variances.extend(model[1].running_var.tolist())
+
+    train_rounds(task_with(pretrained, train=train), study("client", rounds=1))
+    assert set(variances) == {0.5}
+
+
+@pytest.mark.lengthy
+def test_an_adapter_that_cannot_record_the_conversion_is_refused_and_the_preflight_says_so(tmp_path):
+    from peft import LoraConfig, get_peft_model
+
+    def model():
+        return get_peft_model(task_with(new).model(0), LoraConfig(target_modules=["0"], modules_to_save=["1"]))
+
+    task, settings = make_task(model=model, data=lambda *_: TensorDataset(X, Y)), study("example", rounds=1)
+    assert "cannot record" in str(trainer(task, settings).look(settings))
+    with pytest.raises(TaskError, match="cannot record"):
+        save_adapter(task, train_rounds(task, settings), tmp_path)
+
+
+class NormAndActivation(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x).relu()
+
+
+@pytest.mark.parametrize(
+    ("layer", "expected"),
+    [
+        (NormAndActivation(8), lambda x: functional.group_norm(x, 2).relu()),
+        (nn.InstanceNorm2d(8, track_running_stats=True), functional.instance_norm),
+    ],
+)
+def test_a_converted_layer_keeps_what_else_it_does(layer, expected):
+    convert_batch_norms(layer, "auto")
+    torch.testing.assert_close(layer.eval()(X.view(3, 8, 4, 4)), expected(X.view(3, 8, 4, 4)))
+
+
+@pytest.mark.parametrize("privacy", ["example", "dp-sgd", "none"])
+@pytest.mark.parametrize("norm", SPECTRAL_NORMS)
+@pytest.mark.lengthy
+def test_a_loaded_layer_has_the_spectral_norm_one(norm, privacy):
+    module = train_rounds(task_with(lambda: norm(nn.Linear(8, 8, bias=False))), study(privacy)).eval()
+    assert torch.linalg.matrix_norm(module[1](torch.eye(8)), 2).item() == pytest.approx(1, abs=1e-3)
+
+
+@pytest.mark.parametrize("norm", SPECTRAL_NORMS)
+def test_stale_vectors_in_a_file_are_recomputed_and_a_private_file_has_none(norm):
+    task = task_with(lambda: norm(nn.Linear(8, 8, bias=False)))
+    stale = {
+        name: -each.T if each.shape == (8, 8) else each for name, each in arrays_of(task.model(0).state_dict()).items()
+    }
+    load_into(module := task.model(1), layout.dump(stale, {}))
+    assert torch.linalg.matrix_norm(module.eval()[1](torch.eye(8)), 2).item() == pytest.approx(1, abs=1e-3)
+    with pytest.raises(RuntimeError, match="Missing key"):
+        module.load_state_dict(load(initial_model(task, study("example"))))
+
+
+class Centred(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.centre, self.constant = nn.Buffer(torch.zeros(8)), nn.Buffer(torch.ones(8))
+        self.layer = SPECTRAL_NORMS[1](nn.Linear(8, 8))
+
+    def forward(self, x):
+        if self.training:
+            self.centre.lerp_(x.detach().mean(0), 0.1)
+        return self.layer(x - self.centre)
+
+
+@pytest.mark.parametrize("privacy", ["example", "client", "none"])
+def test_the_preflight_names_the_buffers_whose_changes_are_lost(privacy):
+    notes = str(trainer(task_with(Centred), study(privacy)).look(study(privacy)))
+    assert ("privacy: 1.centre." in notes) == (privacy != "none")
+
+
+@pytest.mark.parametrize(
+    ("position", "privacy", "choice", "variance", "warns"),
+    [
+        (0, "example", "auto", 1, True),
+        (0, "example", "stored", 1, True),
+        (0, "example", "auto", 2, False),
+        (1, "example", "auto", 1, False),
+        (0, "none", "auto", 1, False),
+    ],
+)
+def test_the_preflight_warns_of_inputs_that_stay_unscaled(position, privacy, choice, variance, warns):
+    def model():
+        layer = nn.BatchNorm1d(4)
+        layer.running_var.fill_(variance)
+        return nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2)).insert(position, layer)
+
+    task, settings = make_task(model=model, data=lambda *_: TensorDataset(X, Y)), study(privacy, batch_norm=choice)
+    assert ("normalisation of the inputs" in str(trainer(task, settings).look(settings))) == warns
+
+
+COUNTING_MODEL = """
+
+class Counting(torch.nn.Linear):
+    def forward(self, x):
+        self.calls += self.training
+        return super().forward(x)
+
+def model():
+    layer = Counting(8, 2)
+    layer.register_buffer("calls", torch.zeros(()))
+    return layer
+"""
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("unit", ["example", "client"])
+def test_a_lost_buffer_is_a_warning_in_the_check_the_summary_and_the_report(tmp_path, monkeypatch, unit):
+    monkeypatch.chdir(tmp_path)
+    CliRunner().invoke(main, ["new", "study", "--epsilon", "4", "--sites", "2"])
+    task = tmp_path / "study/task.py"
+    task.write_text(task.read_text() + COUNTING_MODEL)
+    for file in (tmp_path / "study").rglob("*.toml") if unit == "client" else ():
+        file.write_text(file.read_text().replace('"example"', '"client"').replace("add-or-remove", "replace-one"))
+    checked = CliRunner().invoke(main, ["check", "study/clients/hospital-a.toml"]).output
+    assert any(line.startswith("warning: ") and "calls" in line for line in checked.splitlines()), checked
+    run = fedbucket.run("study", changes={"rounds": 1}, simulate=True, baselines=False, quiet=True)
+    assert "privacy: calls." in run.summary["model_warnings"][0]
+    assert "privacy: calls." in (tmp_path / run.place / "report.html").read_text()
+
+
+MODEL = """
+
+def model():
+    trained = torch.nn.BatchNorm1d(8)
+    trained.running_var.fill_(2.0)
+    hidden = torch.nn.utils.parametrizations.spectral_norm(torch.nn.Linear(8, 16))
+    return torch.nn.Sequential(trained, hidden, torch.nn.BatchNorm1d(16), torch.nn.GRUCell(16, 2))
+"""
+
+
+@pytest.mark.lengthy
+def test_a_masked_run_states_its_choice_and_its_model_loads_only_with_the_conversion(tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    CliRunner().invoke(main, ["new", "study", "--epsilon", "4"])
+    task = tmp_path / "study/task.py"
+    task.write_text(task.read_text() + MODEL)
+    run = fedbucket.run("study", changes={"rounds": 2}, simulate=True, baselines=False, quiet=True)
+    assert run.summary["batch_norm"] == {"group": 1, "stored": 1}
+    assert "GroupNorm in" in caplog.text
+    assert "replaced by GroupNorm" in (tmp_path / run.place / "report.html").read_text()
+    file = tmp_path / run.place / "model.safetensors"
+    rows = torch.tensor(np.loadtxt("study/data/test.csv", delimiter=",", skiprows=1, dtype="f"))
+    accuracy = (fedbucket.load(file, task)(rows[:, :8]).argmax(1) == rows[:, 8]).double().mean().item()
+    assert accuracy == pytest.approx(run.summary["metrics"]["federated"]["accuracy"])
+    with pytest.raises(RuntimeError, match=GROUPS):
+        load_task(task).model(0).load_state_dict(load(file.read_bytes()))

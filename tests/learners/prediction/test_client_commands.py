@@ -1,0 +1,63 @@
+"""What a client gets from a finished federation: `client run`, `client evaluate`, `predict client.toml`."""
+
+import json
+import shutil
+
+import pytest
+
+from fedbucket.exchange.settings import read_federation
+from tests.support.deployment.finished_client import deploy, without_torch
+from tests.support.learners.table_studies import cli, predicted
+
+
+@pytest.mark.lengthy
+def test_client_run_saves_and_evaluates_the_final_model_without_torch(trained, tmp_path):
+    done = without_torch("client", "run", deploy(trained(), tmp_path))
+    saved = tmp_path / "models/study/model.safetensors"
+    assert done.returncode == 0, done.stderr
+    assert saved.read_bytes() == (trained() / "model.safetensors").read_bytes()
+    assert all(fact in done.stderr for fact in (str(saved), "an AUC of 0.", "majority class"))
+
+
+def test_a_saved_model_does_not_replace_another_one(trained, tmp_path):
+    (earlier := tmp_path / "kept/study/model.safetensors").parent.mkdir(parents=True)
+    earlier.write_bytes(b"earlier")
+    client = deploy(trained(), tmp_path)
+    for _ in range(2):
+        cli("client", "run", client, "--once", "--out", tmp_path / "kept")
+    assert earlier.read_bytes() == b"earlier"
+    (saved,) = earlier.parent.glob("*/model.safetensors")
+    assert saved.read_bytes() == (trained() / "model.safetensors").read_bytes()
+
+
+def test_a_model_that_cannot_be_saved_is_reported(trained, tmp_path, caplog):
+    client = deploy(trained(), tmp_path)
+    (tmp_path / "models").write_text("a file")
+    cli("client", "run", client, "--once")
+    assert "was not saved" in caplog.text
+
+
+def test_client_evaluate_agrees_with_the_local_run(trained, tmp_path):
+    found = json.loads(cli("client", "evaluate", deploy(trained(), tmp_path), "--json").stdout)
+    expected = json.loads((trained() / "summary.json").read_text())["by_client"]["a"]
+    assert found.keys() >= {"federation", "round", "federated", "alone", "constant", "held_out", "notices", "privacy"}
+    for model in ("federated", "alone", "alone_boosting", "best_alone", "constant"):
+        assert found[model]["metrics"] == pytest.approx(expected["metrics"][model])
+
+
+def test_predict_takes_a_client_file_and_checks_its_pin(trained, tmp_path, awkward):
+    client = deploy(trained(), tmp_path)
+    assert predicted(client, awkward) == predicted(trained(), awkward)
+    client.write_text(client.read_text()[:-66] + "0" * 64 + '"')
+    assert "settings_sha256" in cli("predict", client, awkward, status=1).stderr
+
+
+@pytest.mark.lengthy
+def test_client_run_names_torch_where_the_federation_needs_it(trained, tmp_path):
+    client, study = deploy(trained(), tmp_path), trained("logistic").parents[1] / "study/federation.toml"
+    shutil.rmtree(tmp_path / "parent")
+    cli("start", study, "--parent", (tmp_path / "parent").as_uri(), "--task", "table")
+    client.write_text(client.read_text()[:-66] + read_federation(study).sha256 + '"')
+    done = without_torch("client", "run", client)
+    assert done.returncode == 1
+    assert "fedbucket[client]" in done.stderr

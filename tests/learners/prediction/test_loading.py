@@ -1,0 +1,78 @@
+"""Table models in Python: `fedbucket.load`, `Run.model`, and data frames."""
+
+import shutil
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+import fedbucket
+from fedbucket.exchange.errors import TaskError
+from tests.support.learners.table_studies import outputs, predicted, rows, write_study, write_table
+
+pytestmark = pytest.mark.filterwarnings("ignore:.* values :UserWarning")
+
+CONVERSIONS = {
+    "as read": lambda frame: frame,
+    "nullable": lambda frame: frame.convert_dtypes(),
+    "arrow": lambda frame: frame.convert_dtypes(dtype_backend="pyarrow"),
+    "objects": lambda frame: frame.astype(object),
+    "categorical": lambda frame: frame.astype("category"),
+    "float32": lambda frame: frame.astype({"age": "float32", "dose": "Float32"}),
+    "datetime": lambda frame: frame.assign(seen=pd.to_datetime(frame.seen, format="%d.%m.%Y")),
+    "other index": lambda frame: frame.set_index(frame.index[::-1]),
+    "dict": lambda frame: frame.to_dict("list"),
+}
+
+
+@pytest.mark.parametrize("conversion", CONVERSIONS)
+def test_a_frame_gives_the_same_as_its_csv_file(trained, tmp_path, conversion):
+    path = write_table(tmp_path / "new.csv", [*rows(40, seed=3), [40, "", "", "", "", ""]])
+    frame, scored = CONVERSIONS[conversion](pd.read_csv(path)), predicted(trained(), path)
+    model = fedbucket.load(shutil.copy(trained() / "model.safetensors", tmp_path))
+    assert model.classes == ("no", "yes")
+    assert model.predict_proba(frame).tolist() == outputs(scored)
+    assert model.predict(frame).tolist() == [row["prediction"] for row in scored]
+
+
+@pytest.mark.parametrize("wards", [["007", "3", ""], ["true", "true", ""], ["true"] * 3])
+def test_categories_that_pandas_reads_as_numbers_or_booleans_are_known(trained, tmp_path, wards):
+    path = write_table(tmp_path / "new.csv", [[0, 50, 1, ward, "", ""] for ward in wards])
+    for frame in (pd.read_csv(path), pd.read_csv(path).convert_dtypes()):
+        assert fedbucket.open(trained()).model().predict_proba(frame).tolist() == outputs(predicted(trained(), path))
+
+
+def test_a_frame_is_checked_like_a_file(trained, tmp_path):
+    frame = pd.read_csv(write_table(tmp_path / "new.csv", rows(30)))
+    model = fedbucket.open((trained() / "buckets/parent").as_uri()).model()
+    assert model.predict_proba(frame[:0]).shape == (0, 2)
+    with pytest.raises(TaskError, match="'ward'"):
+        model.predict(frame.drop(columns="ward"))
+    with pytest.raises(TaskError, match="another unit"):
+        model.predict(frame.assign(age=frame.age * 365))
+    with pytest.warns(UserWarning, match="'age': 30 of 30 values outside"):
+        assert len(model.predict(frame.assign(age=frame.age * 365), allow_out_of_range=True)) == 30
+
+
+def test_a_range_that_has_shrunk_to_a_point_warns_and_does_not_refuse(trained, tmp_path):
+    model = fedbucket.open(trained()).model()
+    ranges = model.predictor.ranges.copy()
+    ranges[0] = 0, 2e-12  # of `age`
+    model = replace(model, predictor=replace(model.predictor, ranges=ranges))
+    with pytest.warns(UserWarning, match="'age': 30 of 30 values outside"):
+        assert len(model.predict(pd.read_csv(write_table(tmp_path / "new.csv", rows(30))))) == 30
+
+
+@pytest.mark.lengthy
+def test_a_published_logistic_model_loads_as_a_module_or_as_a_table_model(tmp_path, awkward):
+    fedbucket.run(write_study(tmp_path / "study", "logistic", "binary", 200), out=tmp_path / "run", baselines=False)
+    bucket = tmp_path / "run/buckets/parent"
+    public, weights = bucket / "study/public", bucket / "study/public/models/000002.safetensors"
+    modules = fedbucket.open(bucket.as_uri()).model(), fedbucket.load(weights, task=public / "federation.json")
+    assert all(torch.equal(module.weight, fedbucket.open(tmp_path / "run").model().weight) for module in modules)
+    expected = outputs(predicted(bucket.as_uri(), awkward))
+    np.testing.assert_array_equal(fedbucket.load(weights).predict_proba(pd.read_csv(awkward)), expected)
+    with pytest.raises(TaskError, match="no fitted round"):
+        fedbucket.load(public / "models/000000.safetensors").predict(pd.read_csv(awkward))

@@ -1,0 +1,110 @@
+"""What the page, summary.json and the terminal show of an additive model."""
+
+import json
+import re
+from dataclasses import replace
+from html import unescape
+
+import numpy as np
+import pytest
+
+import fedbucket
+from fedbucket.commands.results import results_in_words
+from fedbucket.learners.additive.effects import list_effects
+from fedbucket.report.page import render
+from fedbucket.results.comparison import metric_order
+from fedbucket.results.intervals import Estimate
+from fedbucket.results.rounding import format_ratio
+from fedbucket.runs.folder import RunFolder
+from tests.support.learners.table_studies import cli, write_study
+from tests.support.ui.chromium import PHONE, browser, open_all, show  # noqa: F401 - fixtures
+
+
+def summary_of(run):
+    return json.loads((run / "summary.json").read_text())
+
+
+def charts(page):
+    return [unescape(label) for label in re.findall(r'role="img" aria-label="([^.(]*?) ?[.(]', page)]
+
+
+def test_classification_leads_with_auc_log_loss_and_calibration():
+    leading = ["auc", "log_loss", "calibration_error", "accuracy", "f1"]
+    assert metric_order(sorted(leading)) == leading
+
+
+@pytest.mark.filterwarnings("ignore:.*outside the learned range")
+def test_an_effect_is_the_change_of_the_log_odds_in_the_columns_own_unit(trained):
+    effects = summary_of(trained())["effects"]
+    assert [each["importance"] for each in effects] == sorted((each["importance"] for each in effects), reverse=True)
+    assert effects[0]["column"] == "age"
+    ages, size = effects[0]["at"], len(effects[0]["at"])
+    frame = {"age": ages, "dose": [1] * size, "ward": ["north"] * size, "seen": ["01.01.2015"] * size}
+    risk = fedbucket.open(trained()).model().predict_proba(frame)
+    np.testing.assert_allclose(
+        np.diff(np.log(risk[:, 1] / risk[:, 0])), np.diff(np.ravel(effects[0]["values"])), atol=1e-4
+    )
+
+
+def test_a_curve_leaves_out_a_tail_that_noise_has_made(trained):
+    model = fedbucket.open(trained()).model().predictor
+    knots, mass = model.knots.copy(), model.mass.copy()
+    knots[:33], mass[:33] = [*np.linspace(20, 90, 31), 400, 700], 20  # the nodes of `age`
+    (age,) = [
+        each
+        for each in list_effects(replace(model, knots=knots, mass=mass, ranges=model.ranges * [0, 9]))
+        if each.column == "age"
+    ]
+    assert age.at[0] < 25
+    assert 90 <= age.at[-1] < 150
+
+
+def test_a_bucket_shows_the_same_model_as_its_run(trained, tmp_path):
+    bucket, summary = (trained() / "buckets/parent").as_uri(), summary_of(trained())
+    reported = cli("report", bucket, "--out", tmp_path / "page.html")
+    expected = ["ROC curve", "Calibration", *(f"Effect of {each['column']}" for each in summary["effects"])]
+    auc = format_ratio(Estimate(**summary["evaluation"]["metrics"]["auc"])).split()[0]
+    for page in (tmp_path / "page.html", trained() / "report.html"):
+        assert charts(page.read_text())[:6] == expected
+        assert f"an AUC of {auc}<" in page.read_text()
+    assert json.loads(cli("status", bucket, "--json").stdout)["evaluation"] == summary["evaluation"]
+    for printed in (reported.stderr, cli("status", bucket).stdout, results_in_words(RunFolder(trained()), summary)):
+        assert f"an AUC of {auc} (" in printed
+
+
+def test_warnings_are_shown_and_names_stay_text(trained):
+    summary = json.loads(json.dumps(summary_of(trained())).replace("ward", "<script>").replace("north", "<img>"))
+    summary["model_warnings"] = ["Not converged."]
+    page = render(summary, [])
+    assert "Not converged." in page
+    assert "warning: Not converged." in results_in_words(RunFolder(trained()), summary)
+    assert "Effect of <script>" in charts(page)
+    assert not re.search("<script>|<img>", page)
+
+
+@pytest.mark.lengthy
+def test_with_too_few_rows_there_is_no_figure_and_only_a_local_run_has_plots(tmp_path):
+    run = fedbucket.run(
+        write_study(tmp_path / "study", "additive", "binary", 40), out=tmp_path / "run", baselines=False
+    )
+    bucket = (tmp_path / "run/buckets/parent").as_uri()
+    status = cli("status", bucket).stdout
+    assert "too few held-out rows" in status
+    assert "AUC" not in status
+    cli("report", bucket, "--out", tmp_path / "page.html")
+    assert "ROC curve" not in charts((tmp_path / "page.html").read_text())
+    assert "ROC curve" in charts((tmp_path / "run/report.html").read_text())
+    assert run.summary["exact_curves"]["roc"][-1] == [1, 1]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("target", ["binary", "multiclass", "regression"])
+def test_the_page_fits_a_phone_and_is_accessible(trained, show, target):  # noqa: F811
+    from axe_playwright_python.sync_playwright import Axe
+
+    page = show((trained("additive", target) / "report.html").as_uri(), PHONE)
+    open_all(page)
+    assert page.locator("#effects .plot").count() == 4
+    assert page.evaluate("document.documentElement.scrollWidth") <= PHONE
+    found = Axe().run(page)
+    assert not found.response["violations"], found.generate_report()

@@ -1,0 +1,90 @@
+"""`fedbucket export --to onnx`, run by onnxruntime."""
+
+import random
+import shutil
+from datetime import UTC, datetime, timedelta
+
+import numpy as np
+import onnxruntime
+import pandas as pd
+import pytest
+from onnx import TensorProto, helper
+
+import fedbucket
+from fedbucket.models.onnx_dates import can_parse, parse_dates
+from fedbucket.models.onnx_graph import Graph
+from fedbucket.tables.cells import day
+from tests.support.learners.table_studies import (
+    AWKWARD,
+    EVERY_MODEL,
+    TARGETS,
+    cli,
+    outputs,
+    predicted,
+    rows,
+    write_table,
+)
+
+
+def personalize(run, target, folder):
+    """Return the stack of a site that needs trees: in two wards, its ages are reversed."""
+    own = ([row[0], 110 - row[1] if "th" in row[3] else row[1], *row[2:]] for row in rows(400, target))
+    write_table(folder / "a.csv", own)
+    client, file = shutil.copy(run.parents[1] / "study/clients/a.toml", folder), folder / "own.safetensors"
+    cli("client", "personalize", client, "--run", run, "--out", file)
+    assert fedbucket.load(file).predictor.weights[2] > 0.3
+    return file
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("model", "target"), [*EVERY_MODEL, *(("stack", target) for target in TARGETS)])
+def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model, target):
+    awkward = [[*line.split(","), ""] for line in [*AWKWARD.splitlines()[1:], "8,inf,5,NULL, 01.01.2012 "]]
+    table = write_table(tmp_path / "new.csv", [*awkward, *rows(200, target, 4)])
+    source = personalize(trained("additive", target), target, tmp_path) if model == "stack" else trained(model, target)
+    exported = cli("export", source, "--to", "onnx", "--out", tmp_path).stdout.strip()
+    session, frame = onnxruntime.InferenceSession(exported), pd.read_csv(table, dtype=str, keep_default_na=False)
+    feed = {name: frame[name].to_numpy(object) for name in ("ward", "seen")}
+    feed |= {name: pd.to_numeric(frame[name], errors="coerce").to_numpy(float) for name in ("age", "dose")}
+    found, scored = session.run(None, feed), predicted(source, table)
+    np.testing.assert_allclose(found[-1].reshape(len(frame), -1), outputs(scored), rtol=0, atol=1e-7)
+    if target != "regression":
+        assert found[0].tolist() == [row["prediction"] for row in scored]
+    for part in (slice(1, 2), slice(0)):  # one row of empty cells, and no row
+        assert session.run(None, {name: values[part] for name, values in feed.items()})[-1] == pytest.approx(
+            found[-1][part]
+        )
+    assert ("NOT covered" if model == "stack" else "ε = 4") in session.get_modelmeta().custom_metadata_map["privacy"]
+
+
+@pytest.mark.parametrize(
+    "form",
+    [None, "%d.%m.%Y", "%m/%d/%y", "%Y%m%d", "%d-%b-%Y", "%B %d, %Y", "%Y-%m", "%H:%M %d/%m/%Y", "%Y/%m/%d %H:%M:%S"],
+)
+def test_the_graph_reads_dates_as_the_table_reader_does(form):
+    draw = random.Random(0)
+    moments = [datetime(1890, 1, 1, tzinfo=UTC) + timedelta(draw.uniform(0, 80_000)) for _ in range(500)]
+    forms = [form] if form else ["%Y-%m-%d", "%Y%m%d", "%Y-%m-%dT%H:%M:%S", "%Y-%m-%d %H:%M"]
+    texts = [moment.strftime(draw.choice(forms)) for moment in moments]
+    texts += ["", "soon", "29.02.1900", "29.2.2000", "2023-02-29", "2024-13-01", "2024-1-1", "1/2/68", "20230431"]
+    graph = Graph()
+    days = helper.make_tensor_value_info(parse_dates(graph, "text", form), TensorProto.DOUBLE, [None])
+    text = helper.make_tensor_value_info("text", TensorProto.STRING, [None])
+    opsets = [helper.make_opsetid("", 20), helper.make_opsetid("ai.onnx.ml", 2)]
+    model = helper.make_model(
+        helper.make_graph(graph.nodes, "dates", [text], [days], graph.constants), opset_imports=opsets, ir_version=9
+    )
+    (found,) = onnxruntime.InferenceSession(model.SerializeToString()).run(None, {"text": np.array(texts, object)})
+    assert can_parse(form)
+    np.testing.assert_array_equal(found, [day(each, form) for each in texts])
+
+
+@pytest.mark.parametrize("form", ["%d%b%Y", "%Y-%j"])
+def test_other_date_formats_are_not_exported(form):
+    assert not can_parse(form)
+
+
+def test_a_model_without_a_fitted_round_is_not_exported(trained, tmp_path):
+    first = trained() / "buckets/parent/study/public/models/000000.safetensors"
+    assert "no fitted round" in cli("export", first, "--to", "onnx", "--out", tmp_path / "m.onnx", status=1).stderr
+    assert not list(tmp_path.iterdir())

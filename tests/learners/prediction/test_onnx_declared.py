@@ -1,0 +1,52 @@
+"""ONNX and `predict` agree on a site's own file of `[table] version = 2`."""
+
+import numpy as np
+import onnxruntime
+import pytest
+
+import fedbucket
+from tests.support.learners.table_studies import cli, outputs, predicted, write_study, write_table
+
+DECLARED = """[file]
+missing = ["-999"]
+[file.columns]
+age = { factor = 0.5, offset = 1.0 }
+ward = { levels = { N = "north", "2" = "south" } }
+seen = { date_format = "%m/%d/%Y", missing = ["01/01/1900"] }
+"""
+AGES, DOSES = [60.0, -999.0, 150.0, 100.0, 90.0], [1.5, 2.0, -999.0, 4.0, 0.5]
+WARDS, DAYS = ["N", "2.0", "SOUTH", "-999", "n"], ["03/02/2015", "01/01/1900", "2018-07-06", "12/31/2011", ""]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("model", ["additive", "mlp"])
+def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
+    study, run, client = write_study(tmp_path / "study", model, "binary"), tmp_path / "run", tmp_path / "site.toml"
+    settings = study / "federation.toml"
+    settings.write_text(settings.read_text().replace("[table]\n", "[table]\nversion = 2\n"))
+    fedbucket.run(study, out=run, simulate=True, baselines=False, quiet=True)
+    client.write_text((study / "clients/a.toml").read_text() + DECLARED)
+    table = write_table(tmp_path / "new.csv", zip(range(5), AGES, DOSES, WARDS, DAYS, [""] * 5, strict=True))
+
+    done = cli("export", run, "--to", "onnx", "--client", client)
+    session = onnxruntime.InferenceSession(done.stdout.strip())
+    feed = {"age": np.array(AGES), "dose": np.array(DOSES), "ward": np.array(WARDS, object)}
+    found = session.run(None, feed | {"seen": np.array(DAYS, object)})[-1]
+
+    np.testing.assert_allclose(found, outputs(predicted(run, table, "--client", client)), rtol=0, atol=1e-7)
+    for stated in (done.stderr, session.get_modelmeta().custom_metadata_map["inputs"]):
+        assert "value × 0.5 + 1" in stated
+        assert "%m/%d/%Y or %Y-%m-%d" in stated
+    assert "%d.%m.%Y or %Y-%m-%d" in cli("export", run, "--to", "onnx").stderr
+    months = write_table(tmp_path / "months.csv", [[row, 600 + row, 1, "north", "", ""] for row in range(30)])
+    assert "`factor`" in cli("predict", run, months, status=1).stderr
+    client.write_text(client.read_text().replace("%m/%d/%Y", "excel"))
+    assert "cannot parse the dates" in cli("export", run, "--to", "onnx", "--client", client, status=1).stderr
+
+
+@pytest.mark.lengthy
+def test_a_declaration_that_version_1_ignores_is_reported(trained, awkward, tmp_path):
+    client = tmp_path / "site.toml"
+    client.write_text((trained().parents[1] / "study/clients/a.toml").read_text() + DECLARED)
+    assert "is not applied" in cli("predict", trained(), awkward, "--client", client).stderr
+    assert "is not applied" in cli("export", trained(), "--to", "onnx", "--out", tmp_path, "--client", client).stderr

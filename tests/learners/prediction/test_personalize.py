@@ -1,0 +1,151 @@
+"""`fedbucket client personalize`, its file, and personalised models in the results of `run`."""
+
+import json
+import shutil
+
+import numpy as np
+import pandas
+import pytest
+import torch
+
+import fedbucket
+from fedbucket.commands.results import results_in_words
+from fedbucket.exchange.errors import InvalidTensorFile, TaskError
+from fedbucket.exchange.settings import read_federation
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.tasks.initial_weights import given_weights
+from fedbucket.local.simulator import Simulator
+from fedbucket.operations.personalization import refuse_unless_personalizable
+from fedbucket.results.comparison import client_result
+from fedbucket.results.gains import who_loses
+from fedbucket.runs.folder import RunFolder
+from tests.support.deployment.finished_client import deploy, without_torch
+from tests.support.learners.table_studies import cli, outputs, predicted, rows, write_study, write_table
+
+MARK = "NOT covered by differential privacy"
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def local_client(run, folder):
+    """Return a copy of client a's file of a local run, whose outcomes are now reversed."""
+    shutil.copy(run.parents[1] / "study/clients/a.toml", folder)
+    write_table(folder / "a.csv", ([*row[:-1], {"no": "yes", "yes": "no"}[row[-1]]] for row in rows(600)))
+    return folder / "a.toml"
+
+
+@pytest.mark.lengthy
+def test_without_torch_it_writes_one_private_file_and_agrees_with_the_run(trained, tmp_path):
+    client = deploy(trained(), tmp_path)
+    before = contents(tmp_path)
+    done = without_torch("client", "personalize", client, "--json")
+    assert done.returncode == 0, done.stderr
+    saved, result = tmp_path / "models/study/personalized-a.safetensors", json.loads(done.stdout)
+    assert contents(tmp_path) == before | {saved: saved.read_bytes()}  # neither the bucket nor the ledger has changed
+    assert saved.stat().st_mode & 0o777 == 0o600
+    assert MARK in result["privacy"]
+    assert result["refitted_rows"] == result["training_rows"] + result["held_out_rows"] == 1500
+    own = fedbucket.load(saved).predictor.additive
+    assert own.mass[own.terms[0].nodes].sum() == pytest.approx(1500, rel=0.05)
+    in_run = json.loads((trained() / "summary.json").read_text())["by_client"]["a"]["metrics"]
+    for model in ("federated", "personalized"):
+        assert result["metrics"][model] == pytest.approx(in_run[model])
+
+
+@pytest.mark.lengthy
+@pytest.mark.filterwarnings("ignore:.* of 600 values")
+@pytest.mark.parametrize("model", ["additive", "logistic"])
+def test_predict_load_and_onnx_take_the_file_and_mark_it(trained, tmp_path, model):
+    run, file = trained(model), tmp_path / "own.safetensors"
+    assert MARK in cli("client", "personalize", local_client(run, tmp_path), "--run", run, "--out", file).stdout
+    table = tmp_path / "a.csv"
+    frame, scored, loaded = pandas.read_csv(table, dtype=str), predicted(file, table), fedbucket.load(file)
+    assert np.mean([row["prediction"] for row in scored] == frame["outcome"]) > 0.75
+    np.testing.assert_allclose(loaded.predict_proba(frame), outputs(scored))
+    assert (loaded.evaluation, MARK in loaded.privacy) == (None, True)
+    assert MARK in cli("predict", file, table).stderr
+    assert MARK in cli("export", file, "--to", "onnx", "--out", tmp_path / "own.onnx").stderr
+    assert MARK.encode() in (tmp_path / "own.onnx").read_bytes()
+    (tmp_path / "risks.csv").touch(0o644)
+    cli("predict", file, table, "--out", tmp_path / "risks.csv")
+    assert {(tmp_path / name).stat().st_mode & 0o777 for name in ("own.onnx", "risks.csv")} == {0o600}
+    assert isinstance(fedbucket.load(file, run / "summary.json"), torch.nn.Module) == (model == "logistic")
+    with pytest.raises(InvalidTensorFile, match="personalised"):
+        given_weights(file)
+
+
+@pytest.mark.lengthy
+def test_a_copy_of_the_table_task_gives_a_file_without_a_schema_that_is_still_marked(trained, tmp_path):
+    run, file = trained("logistic"), tmp_path / "own.safetensors"
+    client = local_client(run, tmp_path)
+    client.write_text(client.read_text().replace('"table"', '"task.py"'))
+    shutil.copy(BUILT_IN["table"], tmp_path / "task.py")
+    cli("client", "personalize", client, "--run", run, "--out", file)
+    settings = run.parents[1] / "study/federation.toml"
+    assert MARK in cli("predict", file, tmp_path / "a.csv", "--settings", settings).stderr
+    (tmp_path / "task.py").write_text("def initial_weights(): ...")
+    assert "NumPy task" in cli("client", "personalize", client, "--run", run, status=1).stderr
+
+
+def test_a_local_run_is_found_by_name_and_only_a_personalised_model_is_replaced(trained, tmp_path, monkeypatch):
+    monkeypatch.chdir(trained().parents[1])
+    client, other = local_client(trained(), tmp_path), tmp_path / "model.safetensors"
+    for _ in range(2):
+        assert "personalized-a.safetensors" in cli("client", "personalize", client).stdout
+    shutil.copy(trained() / "model.safetensors", other)
+    before = contents(tmp_path)
+    for taken in (other, tmp_path / "a.csv"):
+        assert "--out" in cli("client", "personalize", client, "--out", taken, status=1).stderr
+    assert contents(tmp_path) == before
+
+
+def test_settings_that_the_client_has_not_pinned_are_refused(trained, tmp_path):
+    client = deploy(trained(), tmp_path)
+    client.write_text(client.read_text()[:-66] + "0" * 64 + '"')
+    assert "settings_sha256" in cli("client", "personalize", client, status=1).stderr
+
+
+def test_too_few_rows_and_other_table_models_are_refused(trained, tmp_path):
+    client = local_client(trained(), tmp_path)
+    write_table(tmp_path / "a.csv", rows(8))
+    assert "at least 10" in cli("client", "personalize", client, "--run", trained(), status=1).stderr
+    assert not (tmp_path / "models").exists()
+    settings = read_federation(trained().parents[1] / "study/federation.toml")
+    table = settings.table.model_copy(update={"model": "statistics"})
+    with pytest.raises(TaskError, match="cannot be personalised"):
+        refuse_unless_personalizable(settings.model_copy(update={"table": table}))
+
+
+@pytest.mark.parametrize(("model", "has_baselines"), [("additive", True), ("logistic", False)])
+def test_a_run_shows_marked_personalised_models_with_its_baselines(trained, model, has_baselines):
+    run = RunFolder(trained(model))
+    summary = json.loads(run.summary.read_text())
+    assert (MARK in summary.get("personalized", {}).get("privacy", "")) == has_baselines
+    for shown in (results_in_words(run, summary, verbose=True), run.report.read_text()):
+        assert ("Personalised" in shown) == ("It is not covered by differential privacy" in shown) == has_baselines
+
+
+@pytest.mark.lengthy
+def test_a_run_personalises_a_pytorch_model_as_the_command_does(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
+    study = write_study(tmp_path / "study", "logistic", "binary", count=200)
+    (study / "local.toml").write_text("baseline_train = { learning_rate = 1e-6 }")  # converges at once
+    row = fedbucket.run(study, out=tmp_path / "run", simulate=True, quiet=True).summary["by_client"]["a"]
+    done = cli("client", "personalize", study / "clients/a.toml", "--run", tmp_path / "run", "--json")
+    assert json.loads(done.stdout)["metrics"]["personalized"] == pytest.approx(row["metrics"]["personalized"])
+    auc = {model: metrics["auc"] for model, metrics in row["metrics"].items()}
+    assert row["personalized_gains"]["auc"]["gain"] == pytest.approx(auc["personalized"] - auc["alone"])
+
+
+def test_the_sentence_counts_losers_without_and_with_personalisation():
+    def client(name, gain):
+        interval = {"gain": gain, "low": gain - 0.02, "high": gain + 0.02}
+        gains = {"gains": {"accuracy": {"gain": -0.1}}, "personalized_gains": {"accuracy": interval}}
+        return client_result(name, {"metrics": {"federated": {"accuracy": 0.8}}, **gains})
+
+    text = who_loses([client("a", -0.05), client("b", -0.01), client("c", 0.09)], "accuracy")
+    without, with_ = " ".join(text.split()).split("With ")
+    assert "three clients do better" in without
+    assert all(fact in with_ for fact in ("two clients do", "one of them significantly", "+1.0"))

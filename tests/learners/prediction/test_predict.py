@@ -1,0 +1,141 @@
+"""`fedbucket predict`."""
+
+import re
+import shutil
+import subprocess
+import sys
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+import fedbucket
+from fedbucket.exchange.settings import read_federation
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.evaluation.table_metrics import auc
+from fedbucket.tables.encoding import read_rows
+from fedbucket.tables.reading import read_text_blocks_to_score
+from tests.support.learners.table_studies import AWKWARD, EVERY_MODEL, cli, outputs, predicted, rows, write_table
+
+
+def test_every_row_is_scored_in_order_across_blocks(trained, tmp_path, monkeypatch):
+    monkeypatch.setattr("fedbucket.tables.reading._ROWS", 70)
+    content = list(rows(300, seed=5))
+    scored = predicted(trained(), write_table(tmp_path / "new.csv", content), "--keep", "id", "--keep", "outcome")
+    assert list(scored[0]) == ["id", "outcome", "prediction", "probability_no", "probability_yes"]
+    assert [row["id"] for row in scored] == [str(row[0]) for row in content]
+    risks = np.array(outputs(scored))[:, 1]
+    assert auc(risks, np.array([row[-1] == "yes" for row in content])) > 0.9
+    assert [row["prediction"] == "yes" for row in scored] == (risks > 0.5).tolist()
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("model", "target"), EVERY_MODEL[3:])
+def test_dense_models_agree_with_their_torch_module(trained, tmp_path, model, target):
+    run, label = trained(model, target), next(rows(1, target))[-1]
+    header, *lines = AWKWARD.splitlines()
+    (path := tmp_path / "new.csv").write_text("\n".join([f"{header},outcome", *(f"{line},{label}" for line in lines)]))
+    table = read_federation(run.parents[1] / "study/federation.toml").table
+    raw = fedbucket.open(run).model()(torch.from_numpy(read_rows(path, table).inputs)).detach()
+    expected = raw.softmax(1) if table.classes else -50 + (raw + 1) * 125
+    np.testing.assert_allclose(outputs(predicted(run, path)), expected, rtol=1e-5, atol=1e-5)
+    assert predicted(run / "model.safetensors", path) == predicted(run, path)
+
+
+def test_a_run_its_name_its_file_and_its_bucket_give_the_same(trained, awkward, monkeypatch):
+    run = trained()
+    monkeypatch.chdir(run.parents[1])
+    alone = shutil.copy(run / "model.safetensors", awkward.parent)
+    for place in ("study", "study/federation.toml", alone, (run / "buckets/parent").as_uri()):
+        assert predicted(place, awkward) == predicted(run, awkward)
+
+
+def test_unusable_cells_are_counted_on_standard_error(trained, awkward):
+    awkward.write_text(AWKWARD.replace("attic", "\x1b[2J"))
+    done = cli("predict", trained(), awkward)
+    assert "'ward': 1 of 7 values in an unknown category" in done.stderr
+    assert "'seen': 2 of 7 values not readable as a date" in done.stderr
+    assert re.search("'dose': [23] of 7 values outside the learned range", done.stderr)  # its ends are noised
+    assert "'age': 2 of 7 values missing" in done.stderr
+    assert "ε = 4" in done.stderr
+    assert "\x1b" not in done.stderr
+    assert len(done.stdout.splitlines()) == 8
+
+
+def test_another_unit_is_refused_from_twenty_rows_and_nothing_is_overwritten(trained, tmp_path):
+    in_days = [[row[0], 365 * row[1], *row[2:]] for row in rows(20)]
+    table, out = write_table(tmp_path / "new.csv", in_days), tmp_path / "out.csv"
+    out.write_text("earlier")
+    assert "'age': 20 of 20 values outside" in cli("predict", trained(), table, "--out", out, status=1).stderr
+    assert cli("predict", trained(), table, status=1).stdout == ""
+    assert (out.read_text(), sorted(tmp_path.iterdir())) == ("earlier", [table, out])
+    assert len(predicted(trained(), table, "--allow-out-of-range")) == 20
+    assert len(predicted(trained(), write_table(table, in_days[:19]))) == 19
+
+
+def test_dates_in_another_format_are_refused(trained, tmp_path):
+    table = write_table(tmp_path / "new.csv", [[*row[:4], "2015-01-01", row[5]] for row in rows(30)])
+    assert "'seen': 30 of 30 values not readable" in cli("predict", trained(), table, status=1).stderr
+
+
+def test_the_input_is_not_overwritten(trained, awkward):
+    cli("predict", trained(), awkward, "--out", awkward, status=1)
+    assert awkward.read_text() == AWKWARD
+
+
+def test_a_missing_column_is_named(trained, awkward):
+    awkward.write_text(AWKWARD.replace("dose", "amount"))
+    assert "'dose' missing" in cli("predict", trained(), awkward, status=1).stderr
+
+
+def test_kept_text_is_unchanged_but_formulas_do_not_run(trained, tmp_path):
+    kept = ["007", "1,50", "-3.5", "-", " é ", "=1+1", "@SUM(A1)", "-1+2", " +cmd|x"]
+    table = tmp_path / "new.csv"
+    table.write_text("id;age;dose;ward;seen\n" + "".join(f"{cell};30,5;1;north;\n" for cell in kept))
+    scored = predicted(trained(), table, "--keep", "id", "--keep", "age")
+    assert [row["id"] for row in scored] == [*kept[:5], *(f"'{cell}" for cell in kept[5:])]
+    assert scored[0]["age"] == "30,5"
+
+
+def test_a_line_break_in_kept_text_does_not_start_a_row(trained, tmp_path):
+    kept = ["a\r=1+1", "a\n=1+1"]
+    pd.DataFrame({"id": kept, "age": 30, "dose": 1, "ward": "north", "seen": ""}).to_parquet(tmp_path / "new.parquet")
+    assert [row["id"] for row in predicted(trained(), tmp_path / "new.parquet", "--keep", "id")] == kept
+
+
+@pytest.mark.parametrize(
+    ("text", "cells"),
+    [
+        ('age\n25\n\n""\n3,5\n\n', ("25", "", "", "3,5")),
+        ("\nage,x\n25,1\n,\n\n60,\n,\n", ("25", "", "60", "")),
+    ],
+)
+def test_empty_rows_and_single_columns_are_read(tmp_path, text, cells):
+    (path := tmp_path / "new.csv").write_text(text)
+    assert list(read_text_blocks_to_score(path, ["age"])) == [({"age": cells}, {})]
+
+
+def test_a_model_without_a_fitted_round_is_refused(trained, awkward):
+    models = trained() / "buckets/parent/study/public/models"
+    assert "no fitted round" in cli("predict", models / "000004.safetensors", awkward, status=1).stderr
+    assert "not its final model" in cli("predict", models / "000005.safetensors", awkward).stderr
+
+
+@pytest.mark.parametrize("damage", [lambda effects: effects[1:], lambda effects: effects * np.nan])
+def test_a_damaged_model_is_refused(trained, awkward, damage):
+    data = (trained() / "model.safetensors").read_bytes()
+    state, path = layout.load(data), awkward.with_name("model.safetensors")
+    state["model.effects"] = damage(state["model.effects"])
+    path.write_bytes(layout.dump(state, layout.layout_of(data).metadata))
+    assert "model.effects" in cli("predict", path, awkward, status=1).stderr
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("model", ["additive", "logistic"])
+def test_a_pipe_is_scored_without_torch(trained, model):
+    code = "import sys; sys.modules['torch'] = None; from fedbucket.commands import main; main()"
+    command = [sys.executable, "-c", code, "predict", trained(model), "/dev/stdin"]
+    assert (
+        len(subprocess.run(command, input=AWKWARD, capture_output=True, text=True, check=True).stdout.splitlines()) == 8
+    )

@@ -1,0 +1,303 @@
+"""New regressions adjust for site, give per-site estimates, lead with the adjusted effect, and announce exclusions."""
+
+import json
+import tomllib
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import statsmodels.api as sm
+import statsmodels.formula.api as smf
+from statsmodels.stats.meta_analysis import combine_effects
+
+from benchmarks.tables.random_effects import measure_coverage
+from fedbucket.consortium.preparation import FromFiles, prepare_study
+from fedbucket.consortium.protection import list_weakenings
+from fedbucket.consortium.study_plan import StudyRequest, plan_first_study
+from fedbucket.exchange.errors import RequestError
+from fedbucket.exchange.settings.releases import required_version
+from fedbucket.exchange.sums import Total
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.proposals.request import Scope
+from fedbucket.learners.regression.estimates import estimate
+from fedbucket.learners.regression.proposal import RegressionRequest
+from fedbucket.local.simulator import Simulator
+from fedbucket.report.reader import read_result
+from fedbucket.tables.columns import Split, read_split
+from tests.support.learners.members import MEMBERS
+from tests.support.studies.member_folders import run
+
+pytestmark = pytest.mark.lengthy
+GLM = {"inputs": ["treated", "age"], "main_input": "treated"}
+SURVIVAL = GLM | {"time": "days", "event": "died", "group": "treated"}
+
+
+def simulate(rows=1500):
+    """Return three sites at which treatment helps. The sicker ones treat more, so pooled rows suggest harm."""
+    random, site = np.random.default_rng(0), np.repeat([0, 1, 2], rows)
+    treated, age = random.random(len(site)) < 0.15 + 0.35 * site, random.normal(60, 10, len(site)).round()
+    death = np.ceil(random.exponential(4000 * np.exp(0.5 * treated - site - (age - 60) / 40)))
+    end = random.integers(300, 2000, len(site))
+    columns = {"treated": treated * 1, "age": age, "days": np.minimum(death, end), "died": (death <= end) * 1}
+    return pd.DataFrame(columns | {"site": np.array(list("abc"))[site], "beds": 100 + 250 * site**2})
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
+    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+
+
+def prepare(frame, target="died", **fields):
+    for site, rows in frame.groupby("site"):
+        rows.drop(columns="site").to_csv(f"{site}.csv", index=False)
+    files = [Path(f"{site}.csv") for site in frame.site.unique()]
+    request = StudyRequest(analysis=RegressionRequest(**fields), scope=Scope(None if "time" in fields else target))
+    return prepare_study(FromFiles(Path("study"), files), request)
+
+
+def fit(prepared, seed=0):
+    """Return the result of all rounds in memory, with seeded noise."""
+    kind, random = kind_of(prepared.settings), np.random.default_rng(seed)
+    learner, state, splits = kind.learner, kind.learner.initial_state(), {}
+    for site in prepared.settings.roster:
+        training, held_out = read_split(f"{site}.csv", kind.table)
+        splits[site] = Split(kind.mark_rows(training, site), held_out)
+    for round_, planned in enumerate(learner.plan):
+        parts = {site: Total(learner.for_site(site).row_sum(round_, state, own), 0.0) for site, own in splits.items()}
+        sd = learner.study.noise_at(planned.share)
+        values = sum(part.values for part in parts.values()) + sd * random.standard_normal(planned.size)
+        state = learner.advance(round_, state, Total(values, sd, parts=parts))
+    return kind.present({"regression": estimate(kind.read_predictor(kind.table, state)).model_dump(mode="json")})
+
+
+def read_data(result, name):
+    (table,) = (each for each in result.data if each.name == name)
+    return pd.DataFrame(table.rows, columns=table.columns).set_index(table.columns[0])
+
+
+def read_notices(source, code):
+    return " ".join(str(notice) for notice in source.notices if notice.code == code)
+
+
+def start(prepared, **changes):
+    draft = tomllib.loads(prepared.trial.files["federation.toml"].decode())
+    return plan_first_study(draft, "the draft", MEMBERS, StudyRequest("next", "Why?", changes))
+
+
+@pytest.mark.parametrize("fields", [GLM, SURVIVAL])
+def test_the_default_adjusts_for_site_and_older_members_can_run_it(fields):
+    adjusted, declined = (prepare(simulate(), **fields, site_effects=choice) for choice in (None, False))
+    right, wrong = fit(adjusted), fit(declined)
+    assert (
+        read_data(right, "coefficients").ratio["treated: 1"] < 1 < read_data(wrong, "coefficients").ratio["treated: 1"]
+    )
+    assert ", adjusted for site" in str(right.answer)
+    assert "not adjusted for site" in str(wrong.answer)
+    assert required_version(adjusted.settings) == "0.3.0"
+
+
+@pytest.mark.parametrize(
+    ("frame", "fields", "reason"),
+    [
+        (simulate(), {"inputs": ["treated", "beds"]}, "'beds' cannot be separated"),
+        (simulate(60), GLM, "probably be withheld"),
+        (
+            simulate().assign(
+                x=lambda rows: [f"x{k % 100}" for k in rows.index],
+                z=lambda rows: [f"z{k // 7 % 100}" for k in rows.index],
+            ),
+            {"inputs": ["x", "z"], "private": False},
+            "200 terms",
+        ),
+    ],
+)
+def test_site_effects_that_cannot_be_had_yield_with_a_notice(frame, fields, reason):
+    prepared = prepare(frame, **fields)
+    assert prepared.settings.table.glm.site_effects == ()
+    assert reason in read_notices(prepared, "site-confounding")
+
+
+def test_a_draft_from_one_file_adjusts_for_the_members_if_they_can_afford_it():
+    pilot = prepare(simulate().assign(site="a"), **GLM)
+    assert pilot.settings.table.glm.site_effects == ()
+    assert start(pilot).settings.table.glm.site_effects == ("genoa", "basel", "lyon")
+    assert start(pilot, privacy={"mechanism": "none"}).settings.table.glm.version == 4
+    poor = start(pilot, **{"privacy.epsilon": 0.1})
+    assert poor.settings.table.glm.site_effects == ()
+    assert read_notices(poor, "site-confounding")
+
+
+@pytest.mark.parametrize("choice", [True, False])
+def test_a_draft_without_the_default_keeps_its_choice(choice):
+    plan = start(prepare(simulate(100), **GLM, site_effects=choice), **{"privacy.epsilon": 0.1})
+    assert bool(plan.settings.table.glm.site_effects) == choice
+
+
+def test_a_private_survival_study_can_be_repeated_without_noise():
+    private = prepare(simulate(100), **SURVIVAL, site_effects=True)
+    assert start(private, privacy={"mechanism": "none"}).settings.table.survival.site_effects == ()
+
+
+def fit_reference(family, frame, more=""):
+    if family == "cox":
+        found = smf.phreg(
+            "days ~ treated + age", frame, frame.died.values, strata=frame.site.values, ties="efron"
+        ).fit()
+        return found.params[0], found.bse[0]
+    families = {"binomial": ("died", sm.families.Binomial()), "gaussian": ("days", sm.families.Gaussian())}
+    found = smf.glm(f"{families[family][0]} ~ treated + age{more}", frame, family=families[family][1]).fit(tol=1e-12)
+    return found.params["treated"], found.bse["treated"]
+
+
+FAMILIES = {"binomial": GLM, "gaussian": GLM | {"target": "days", "bounds": (0, 2000)}, "cox": SURVIVAL}
+WITH_BEDS = {"inputs": ["treated", "age", "beds"], "site_effects": True}
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_an_exact_fit_withholds_only_the_term_that_is_inseparable_from_site(family):
+    frame = simulate(200)
+    result = fit(prepare(frame, **FAMILIES[family] | WITH_BEDS, private=False))
+    found = read_data(result, "coefficients").loc["treated: 1"]
+    assert (found.estimate, found.standard_error) == pytest.approx(fit_reference(family, frame, " + site"), rel=1e-6)
+    assert "beds. It cannot be separated from site" in read_notices(result, "withheld")
+
+
+def test_a_private_fit_withholds_a_term_that_is_inseparable_from_site():
+    prepared = prepare(simulate(), **FAMILIES["gaussian"] | WITH_BEDS)
+    for seed in range(4):
+        found = read_data(fit(prepared, seed), "coefficients")
+        assert "separated from site" in found.withheld["beds"]
+        assert found.standard_error["treated: 1"] > 0
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_per_site_estimates_and_their_summary_equal_statsmodels(family):
+    frame = simulate(200)
+    frame.loc[frame.site == "c", "treated"] ^= 1
+    prepared = prepare(
+        pd.concat([frame, frame.tail(50).assign(site="d", treated=1)]), **FAMILIES[family], private=False, per_site=True
+    )
+    result = fit(prepared)
+    expected = np.array([fit_reference(family, rows) for _, rows in frame.groupby("site")])
+    found, summary = read_data(result, "by-site"), read_data(result, "random-effects").iloc[0]
+    np.testing.assert_allclose(found[["estimate", "standard_error"]][:3], expected, rtol=1e-5)
+    pooled = combine_effects(expected[:, 0], expected[:, 1] ** 2, method_re="dl")
+    assert (summary.estimate, summary.i_squared) == pytest.approx((pooled.mean_effect_re, pooled.i2), rel=1e-4)
+    assert (summary.low, summary.high) == pytest.approx(max(pooled.conf_int(use_t=True)[1::2], key=np.ptp), rel=1e-4)
+    (forest,) = (table for table in result.list_tables() if table.name == "by-site")
+    assert forest.rows[4].cells[0] == "not fitted: constant or collinear"
+    assert "whole fit" in read_notices(prepared, "per-site")
+
+
+def test_the_random_effects_interval_covers_the_mean_effect_of_sites_that_differ():
+    assert 0.93 < measure_coverage("equal", sites=5, tau=0.5, studies=1000) < 0.98
+
+
+@pytest.mark.parametrize(
+    ("was_per_site", "is_private", "is_weaker"),
+    [(True, True, False), (True, False, False), (False, True, False), (False, False, True)],
+)
+def test_site_effects_are_not_weaker_than_an_exact_study_that_revealed_more(was_per_site, is_private, is_weaker):
+    earlier = prepare(simulate(100), **SURVIVAL, private=False, per_site=was_per_site)
+    later = prepare(simulate(100), **GLM, private=is_private, site_effects=True)
+    assert bool(list_weakenings(earlier.settings, later.settings)) == is_weaker
+
+
+def test_separation_costs_a_site_its_estimate_only_if_it_is_in_the_main_input():
+    frame = simulate(300).assign(rare=lambda rows: (rows.index % 20 == 0) * 1)
+    frame.loc[frame.eval("(site == 'a' and treated == 1) or (site == 'b' and rare == 1)"), "died"] = 0
+    prepared = prepare(frame, **GLM | {"inputs": ["treated", "age", "rare"]}, private=False, per_site=True)
+    found = read_data(fit(prepared), "by-site")
+    assert found.problem["a"] == "separation"
+    assert found.estimate["b"] == pytest.approx(
+        fit_reference("binomial", frame.query("site == 'b' and rare == 0"))[0], rel=1e-3
+    )
+
+
+def test_a_per_site_study_runs_verifies_names_who_contributed_and_obeys_min_rows():
+    frame = simulate(100)
+    prepare(frame.assign(age=frame.age.where(frame.site != "c")), **GLM, private=False, per_site=True).trial.write()
+    result = read_result(json.loads(run("run", "study/federation.toml", "--json").stdout))
+    assert "sites (a and b)" in result.methods[0]
+    assert "33" in read_notices(result, "rows-left-out")
+    assert run("verify", "runs/study").exit_code == 0
+    client = Path("study/clients/a.toml")
+    client.write_text(f"min_rows = 101\n{client.read_text()}")
+    assert "min_rows = 101 is not met" in run("check", client, "--federation", "study/federation.toml").output
+
+
+def test_the_report_of_an_exact_study_has_one_notice_of_no_privacy():
+    prepare(simulate(100).query("site != 'c'"), **GLM, private=False).trial.write()
+    run("run", "study/federation.toml", "--out", "exact")
+    page = Path("exact/report.html").read_text()
+    assert page.count('<li class="exact">') == 1
+    assert '<li class="exact">This study has no differential privacy. The coordinator can reconstruct' in page
+
+
+@pytest.mark.parametrize(
+    ("fields", "field"),
+    [
+        (GLM | {"per_site": True}, "per_site"),
+        ({"per_site": True, "private": False}, "main_input"),
+        (GLM | {"horizon": 5}, "horizon"),
+        (SURVIVAL | {"horizon": 9000}, "horizon"),
+        (SURVIVAL | {"steps": 51}, "steps"),
+    ],
+)
+def test_an_option_that_cannot_apply_is_named(fields, field):
+    with pytest.raises(RequestError) as raised:
+        prepare(simulate(50), **fields)
+    assert raised.value.field == field
+
+
+def test_survival_leads_with_the_hazard_ratio_and_has_medians_and_a_horizon():
+    frame = simulate(300)
+    prepared = prepare(frame, **SURVIVAL, private=False, horizon=1000)
+    result, grid = fit(prepared), prepared.settings.table.survival.grid
+    assert result.answer.key.startswith(f"{np.exp(fit_reference('cox', frame)[0]):.2f}")
+    assert "stratified by site" in result.answer.after
+    assert result.context[0].startswith("At 1000 days, unadjusted")
+    assert {365, 730} < set(grid)
+    assert 10 <= frame.groupby("treated").died.sum().min() / len(grid) <= 22
+    assert not read_notices(prepared, "event-times")
+    treated, median = frame.query("treated == 1"), read_data(result, "median-survival").loc["1"]
+    expected = sm.SurvfuncRight(treated.days, treated.died).quantile(0.5)
+    assert median["median"] == pytest.approx(expected, rel=0.05)
+    assert median.low < expected < median.high
+
+
+def test_more_steps_warn_that_event_times_can_show():
+    prepared = prepare(simulate(300), **SURVIVAL, private=False, steps=50)
+    assert 25 <= len(prepared.settings.table.survival.grid) <= 50
+    assert "min_rows does not cover" in read_notices(prepared, "event-times")
+
+
+def test_censored_rows_without_a_time_are_announced_and_never_refused():
+    frame = simulate(200)
+    prepared = prepare(frame.assign(days=frame.days.where(frame.died == 1)), **SURVIVAL)
+    assert "'died' = '0' are left out" in read_notices(prepared, "biased-exclusion")
+    prepared.trial.write()
+    checked = json.loads(run("check", "study/clients/a.toml", "--federation", "study/federation.toml", "--json").stdout)
+    assert checked["fits"]
+    assert ["'days'" in each["detail"] for each in checked["notices"] if each["code"] == "biased-exclusion"] == [
+        True,
+        True,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("lost", "expected"),
+    [
+        ("index % 20 == 0", ""),
+        ("index % 4 == 0", "Many rows are left out,"),
+        ("index % 5 == 0 and site == 'b'", "Many rows are left out at b"),
+        ("index % 6 == 0 and died == 1", "Which rows are left out depends"),
+    ],
+)
+def test_new_warns_of_many_or_selective_exclusions_only(lost, expected):
+    frame = simulate(200)
+    text = read_notices(prepare(frame.assign(age=frame.age.mask(frame.eval(lost))), **GLM), "biased-exclusion")
+    assert text[: len(expected) or None] == expected

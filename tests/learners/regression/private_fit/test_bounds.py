@@ -1,0 +1,100 @@
+"""One row moves every sum of a private regression by at most 1, whatever global model the parent publishes."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.learners.regression.clipped_sums import _Rows
+from fedbucket.learners.regression.methods import choose_method
+from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.superseded.weighted_sums import PrivateSums
+from fedbucket.tables.columns import Columns, Split, person_weights
+from tests.support.data.tables import NUMERIC, table_of
+from tests.support.learners.regression import bounded, changed
+from tests.support.learners.sensitivity import INPUTS, largest_moves
+
+PAIRS = {"interactions": [["free", "ward"], ["free", "agreed"]]}
+CURVES = {"time": "years", "event": "1", "grid": [20, 40, 70], "group": "ward"}
+
+
+TIMED = INPUTS | {"years": NUMERIC}
+TABLES = {
+    "binomial": table_of(INPUTS, model="glm", glm={"family": "binomial"} | PAIRS),
+    "gaussian": bounded(table_of(INPUTS, 0, model="glm", glm={"family": "gaussian"}), 10, 90),
+    "poisson": bounded(table_of(TIMED, 0, model="glm", glm={"family": "poisson", "exposure": "years"}), 0, 90),
+    "survival": table_of(TIMED, model="survival", survival=CURVES | PAIRS),
+}
+
+
+TABLES |= {f"{name} 2": changed(table, version=2) for name, table in TABLES.items()}
+TABLES |= {f"{name} 3": changed(TABLES[name], version=3) for name in ("gaussian", "poisson")}
+TABLES["logarithms"] = changed(
+    TABLES["binomial 2"], inputs=("log(free)", "log(gaps)", "gaps", "ward"), interactions=(), site_effects=("a", "b")
+)
+
+
+def learner_of(name, noise_sd=2.0):
+    return choose_method(Study(TABLES[name], 6, 2000, noise_sd))
+
+
+@pytest.mark.parametrize(
+    "probes", [6, pytest.param(24, marks=pytest.mark.lengthy), pytest.param(60, marks=pytest.mark.slow)]
+)
+@pytest.mark.parametrize("name", TABLES)
+def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
+    moves = largest_moves(learner_of(name), probes)
+    assert (moves <= 1).all(), moves
+    assert np.median(moves) > 0.5, "the probes come close to the bound, so the test could see a breach"
+
+
+@pytest.mark.parametrize("name", ["binomial", "gaussian", "poisson"])
+def test_the_same_search_finds_a_breach_when_the_weights_ignore_the_response(name, monkeypatch):
+    monkeypatch.setattr(PrivateSums, "largest_residual", lambda _, mean: np.full(len(mean), 0.01))
+    assert largest_moves(learner_of(name), 6).max() > 1.2
+
+
+def test_the_same_search_finds_a_breach_when_the_information_is_not_bounded(monkeypatch):
+    monkeypatch.setattr(_Rows, "traces", lambda rows: np.zeros(len(rows.weights)))
+    assert largest_moves(learner_of("gaussian 2"), 6).max() > 1.2
+
+
+@pytest.mark.parametrize("name", ["binomial 2", "poisson 2", "poisson 3", "survival 2"])
+def test_a_person_moves_every_sum_by_at_most_its_bound_wherever_the_rows_lie(name, monkeypatch):
+    monkeypatch.setattr(Columns.chunks, "__defaults__", (25,))
+    learner, generator, moves = learner_of(name), np.random.default_rng(0), []
+    for round_, honest in enumerate(honest_states(learner, made_up_rows(TABLES[name], 300, generator))):
+        for state in (honest, hostile_state(honest, generator), hostile_state(honest, generator)):
+            persons = generator.permutation(np.append(np.zeros(40, int), generator.integers(1, 20, 40)))
+            rows = made_up_rows(TABLES[name], len(persons), generator, extreme=generator.choice([0, 0.1]))
+            rows = replace(rows, persons=persons, weights=person_weights(persons))
+            with_, without = (learner.row_sum(round_, state, Split(r, r)) for r in (rows, rows.take(persons > 0)))
+            moves.append(np.linalg.norm(with_ - without))
+    assert 0.9 < np.max(moves) <= 1
+
+
+@pytest.mark.parametrize("version", [1, 2, 3])
+@pytest.mark.parametrize(
+    "table",
+    [
+        *(changed(TABLES["survival"], grid=grid) for grid in [(1e-300,), (5e-324, 1.0), (1e-300, 1.7e308)]),
+        *(bounded(TABLES["poisson"], 0, high) for high in (5e-324, 1.7e308)),
+        *(bounded(TABLES["gaussian"], *ends) for ends in [(0, 5e-324), (-1.7e308, 1.7e308), (1e308, 1.7e308)]),
+    ],
+)
+def test_no_agreed_number_lets_a_row_make_a_sum_fail(table, version):
+    learner = choose_method(Study(changed(table, version=version), 6, 2000, 2.0))
+    assert (largest_moves(learner, 2) <= 1).all()
+
+
+@pytest.mark.parametrize("noise_sd", [0.0, 2.0])
+@pytest.mark.parametrize("name", TABLES)
+def test_no_total_that_a_client_can_send_stops_the_parent(name, noise_sd):
+    learner, generator = learner_of(name, noise_sd), np.random.default_rng(3)
+    for scale in (0.0, 1.0, 1e4, 1e150):
+        state = learner.initial_state()
+        for round_, planned in enumerate(learner.plan):
+            values = scale * generator.normal(size=planned.size)
+            state = learner.advance(round_, state, Total(values, learner.study.noise_at(planned.share)))
+        assert all(np.isfinite(tensor).all() for tensor in state.values())

@@ -1,0 +1,96 @@
+"""Version 3 of a private regression covers the pooled effect of a small level whose outcome has a long tail."""
+
+import numpy as np
+import pytest
+
+from benchmarks.tables.regression import total_noise
+from benchmarks.tables.regression_coverage import measure_coverage
+from fedbucket.learners.regression.clipped_intervals import conclude
+from fedbucket.learners.regression.clipped_newton import ClippedNewton
+from fedbucket.learners.regression.clipped_sums import ClippedSums
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.drafts import complete_study
+from fedbucket.learners.regression.estimates import estimate
+from fedbucket.learners.regression.status import Withheld
+from tests.support.data.tables import columns_of, table_of
+from tests.support.learners.private_regression import FLAG, NOISE, fit, misfit
+from tests.support.learners.regression import bounded, changed
+
+
+def stays(family, version):
+    """One patient in sixteen is an emergency, and these stays have a longer tail."""
+    random, emergency = np.random.default_rng(1), np.arange(1500) % 16 == 0
+    days = np.minimum(np.round(np.exp(random.normal(2, np.where(emergency, 1.2, 0.5)))), 120)
+    table = table_of({"emergency": FLAG, "insured": FLAG}, 0, model="glm", glm={"family": family, "version": version})
+    return bounded(table, 0, 120), [columns_of(emergency=emergency, insured=random.integers(2, size=1500), y=days)]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("family", ["gaussian", "poisson"])
+def test_version_3_covers_the_effect_that_version_2_misses(family):
+    assert measure_coverage(*stays(family, 2), NOISE, studies=10).by_term()["emergency: 1"] <= 0.6
+    assert measure_coverage(*stays(family, 3), NOISE, studies=20).by_term()["emergency: 1"] >= 0.85
+
+
+@pytest.mark.lengthy
+def test_a_fit_that_has_settled_on_a_heap_of_zeros_still_covers():
+    random = np.random.default_rng(0)
+    keen = random.random(700) < 0.4
+    trips = np.minimum(keen * np.round(random.lognormal(1, 1.2, 700)), 90)
+    table = bounded(table_of({"keen": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 90)
+    coverage = measure_coverage(table, [columns_of(keen=keen, y=trips)], total_noise(1.0, False, 2), studies=20)
+    assert coverage.by_term()["keen: 1"] >= 0.9
+
+
+@pytest.mark.lengthy
+def test_costs_that_nearly_nobody_has_are_not_clipped_away():
+    random = np.random.default_rng(0)
+    frail = random.random(2500) < 0.25
+    costs = (random.random(2500) < np.where(frail, 0.08, 0.002)) * np.minimum(random.lognormal(2, 0.5, 2500), 30)
+    table = bounded(table_of({"frail": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 30)
+    assert measure_coverage(table, [columns_of(frail=frail, y=costs)], NOISE, studies=20).by_term()["frail: 1"] >= 0.85
+
+
+@pytest.mark.lengthy
+def test_an_interval_allows_for_two_counts_at_the_bound_that_the_noise_hides():
+    random, treated = np.random.default_rng(0), np.arange(4000) % 2 == 0
+    visits = random.poisson(3, 4000).astype(float)
+    visits[[0, 2]] = 500
+    table = bounded(table_of({"treated": FLAG}, 0, model="glm", glm={"family": "poisson", "version": 3}), 0, 500)
+    coverage = measure_coverage(table, [columns_of(treated=treated, y=visits)], total_noise(4.0, False, 3), studies=20)
+    assert coverage.by_term()["treated: 1"] >= 0.85
+
+
+@pytest.mark.parametrize(("share", "is_given"), [(1.0, True), (0.2, False)])
+def test_a_fit_that_measured_little_of_its_information_gives_no_interval(share, is_given):
+    table, (rows,) = stays("gaussian", 3)
+    state, sums = fit(table, rows).state, ClippedSums(Design(table))
+    solution = ClippedNewton(sums, NOISE).solve(state)
+    withheld = conclude(sums, {**state, "late.information": share * state["late.information"]}, solution)
+    assert list(withheld["model.withheld"] == Withheld.GIVEN) == [is_given] * 3
+
+
+@pytest.mark.parametrize(("version", "warns"), [(2, True), (3, False)])
+def test_only_a_result_of_version_2_warns_of_long_tails(version, warns):
+    table, (rows,) = stays("gaussian", version)
+    assert any("long tail" in note for note in estimate(fit(table, rows)).notes) == warns
+
+
+def test_both_versions_fit_a_binary_outcome_alike():
+    table, rows = misfit("binomial", count=2000)
+    assert estimate(fit(table, rows)) == estimate(fit(changed(table, version=3), rows))
+
+
+@pytest.mark.parametrize(
+    ("family", "mechanism", "set_by_user", "version"),
+    [
+        ("poisson", "ornstein-uhlenbeck", [], 3),
+        ("poisson", "ornstein-uhlenbeck", ["table.glm.version"], 2),
+        ("poisson", "none", [], 2),
+        ("binomial", "ornstein-uhlenbeck", [], 2),
+    ],
+)
+def test_a_new_study_takes_version_3_where_it_differs(family, mechanism, set_by_user, version):
+    section = {"family": family, "version": 2}
+    complete_study({"table": {"model": "glm", "glm": section}, "privacy": {"mechanism": mechanism}}, {}, set_by_user)
+    assert section["version"] == version

@@ -1,0 +1,176 @@
+"""With noise, intervals contain the estimate of the pooled rows, or are withheld with a reason."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from benchmarks.tables.regression import simulate_rows, simulated_table, true_survival
+from benchmarks.tables.regression_coverage import fit_pooled, measure_coverage, summarise
+from fedbucket.learners.regression.clipped import noise_in_cases
+from fedbucket.learners.regression.clipped_sums import ClippedSums
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.estimates import estimate
+from fedbucket.learners.regression.forecast import PlannedFit
+from fedbucket.learners.regression.methods import choose_method
+from fedbucket.learners.regression.model import RegressionModel
+from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.plans import learner_for
+from fedbucket.tables.columns import Split, person_weights
+from tests.support.learners.private_regression import NOISE, fit, misfit
+from tests.support.learners.regression import simulate_sites
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("kind", ["binomial", "gaussian", "poisson", "survival"])
+def test_intervals_contain_the_pooled_estimate_of_a_skewed_input_that_the_model_does_not_fit(kind):
+    table, rows = misfit(kind)
+    coverage = measure_coverage(table, [rows], NOISE, studies=30)
+    found = summarise([coverage])
+    assert found["given"] >= 0.9
+    assert found["coverage"] >= 0.92
+    assert min(coverage.by_term().values()) >= 0.85
+    assert found["width"] <= 3
+    assert found.get("bands", 1) >= 0.9
+
+
+def test_the_same_measurement_finds_the_bias_of_version_1_whose_results_warn_of_it():
+    table, rows = misfit("binomial", version=1)
+    assert measure_coverage(table, [rows], NOISE, studies=8).by_term()["marker"] <= 0.5
+    assert estimate(fit(table, rows)).notes[0].startswith("Warning: This study uses the private method of version 1")
+
+
+@pytest.mark.lengthy
+def test_outliers_of_a_heavy_tail_are_not_clipped_away(monkeypatch):
+    table, rows = misfit("gaussian", 8000, spread=1.2)
+    assert measure_coverage(table, [rows], NOISE, studies=20).by_term()["marker"] >= 0.85
+    monkeypatch.setattr("fedbucket.learners.regression.clipped_newton._LARGEST_SQUEEZE", 1.0)
+    assert measure_coverage(table, [rows], NOISE, studies=10).by_term()["marker"] <= 0.6
+
+
+@pytest.mark.parametrize("kind", ["binomial", "gaussian", "poisson", "survival"])
+def test_with_little_noise_estimates_and_errors_are_those_of_the_pooled_rows(kind):
+    table = simulated_table(kind, public_scales=False, interactions=[["age", "sex"]], ridge=30.0 * (kind == "binomial"))
+    rows = simulate_rows(kind, 3000, np.random.default_rng(0))[0]
+    pairs = zip(estimate(fit(table, rows, 0.01)).coefficients, fit_pooled(table, [rows]).coefficients, strict=True)
+    for private, pooled in pairs:
+        assert private.estimate == pytest.approx(pooled.estimate, abs=0.7 * pooled.standard_error), pooled.term
+        assert private.standard_error == pytest.approx(pooled.standard_error, rel=0.15), pooled.term
+
+
+def test_persons_count_by_their_rows_and_errors_are_clustered():
+    table, rows = misfit("gaussian", 1500, spread=0.3)
+    sizes = np.where(rows.values["y"] > 0, 6, 1)  # weighting persons equally would give other estimates
+    persons = np.repeat(np.arange(len(rows)), sizes)
+    rows = replace(rows.take(persons), persons=persons, weights=person_weights(persons))
+    table = table.model_copy(update={"person": "id"})
+    pairs = zip(estimate(fit(table, rows, 0.01)).coefficients, fit_pooled(table, [rows]).coefficients, strict=True)
+    for private, pooled in pairs:
+        assert private.estimate == pytest.approx(pooled.estimate, abs=0.3 * pooled.standard_error)
+        assert private.standard_error == pytest.approx(pooled.standard_error, rel=0.1)
+
+
+def test_a_rare_level_loses_its_interval_and_the_other_terms_keep_theirs():
+    table, rows = misfit("binomial", spread=0.3)
+    rows = replace(rows, values={**rows.values, "treated": (np.arange(len(rows)) < 8) * 1})
+    results = estimate(fit(table, rows))
+    _, marker, treated = results.coefficients
+    assert (results.withheld, marker.withheld) == (None, None)
+    assert marker.low < marker.high
+    assert "noise" in treated.withheld
+    assert {treated.standard_error, treated.low, treated.ratio_high, treated.p_value} == {None}
+
+
+@pytest.mark.lengthy
+def test_a_reference_level_with_three_events_gets_no_interval_by_lucky_noise():
+    table, rows = misfit("binomial", 20_000, spread=0.3)
+    order = np.arange(len(rows))
+    treated, died = order >= 700, np.where(order < 700, order < 3, order % 20 == 0)
+    rows = replace(rows, values={**rows.values, "treated": treated * 1, "y": died * 1})
+    coverage = measure_coverage(table, [rows], NOISE, studies=25)
+    assert coverage.is_given.sum(axis=0)[1:].tolist() == [25, 0]
+
+
+@pytest.mark.parametrize("marker", [lambda x: 2015 + np.round(3 * np.log(x)), lambda x: 5e3 * x * (x > 1.5)])
+def test_a_calendar_year_and_a_column_of_mostly_zeros_get_an_interval(marker):
+    table, rows = misfit("binomial", 8000, spread=0.4)
+    rows = replace(rows, values={**rows.values, "marker": marker(rows.values["marker"])})
+    private, pooled = (each.coefficients[1] for each in (estimate(fit(table, rows)), fit_pooled(table, [rows])))
+    assert private.low < pooled.estimate < private.high
+    assert private.standard_error < 4 * pooled.standard_error
+
+
+@pytest.mark.parametrize(("count", "is_expected"), [(300, False), (5000, True)])
+def test_the_forecast_tells_whether_intervals_are_given(count, is_expected):
+    table, rows = simulated_table("binomial"), simulate_sites("binomial", [count])[0]
+    results = estimate(fit(table, rows))
+    assert PlannedFit(ClippedSums(Design(table)), count, NOISE).expects_intervals == is_expected
+    assert {each.low is not None for each in results.coefficients} == {is_expected}
+    assert is_expected or "the noise is too large" in results.withheld
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("count", [2500, 20_000])
+def test_the_forecast_width_is_that_of_the_intervals(count):
+    table, rows = misfit("binomial", count, spread=0.3)
+    forecast = PlannedFit(ClippedSums(Design(table)), count, NOISE, rows.values["y"].mean()).width
+    assert summarise([measure_coverage(table, [rows], NOISE, studies=4)])["width"] == pytest.approx(forecast, rel=0.25)
+
+
+def test_the_predicted_risk_matches_the_true_one():
+    rows, linear = simulate_rows("survival", 5000, np.random.default_rng(0))
+    predicted = fit(simulated_table("survival"), rows).at_horizon(3.0).outputs(rows.values).mean()
+    assert predicted == pytest.approx((1 - true_survival(linear, 3.0)).mean(), rel=0.1)
+
+
+@pytest.mark.parametrize(("void", "is_given"), [((3,), True), ((18, 28), True), (range(23, 29), False)])
+def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
+    table, rows = misfit("binomial", spread=0.3)
+    learner, random = choose_method(Study(table, 25, len(rows), NOISE)), np.random.default_rng(0)
+    state = learner.initial_state()
+    for round_, planned in enumerate(learner.plan):
+        sd = learner.study.noise_at(planned.share)
+        total = Total(random.normal(learner.row_sum(round_, state, Split(rows, rows)), sd), sd)
+        state = learner.advance(round_, state, None if round_ in void else total)
+    results, pooled = estimate(RegressionModel(table, state)), fit_pooled(table, [rows]).coefficients[1]
+    if is_given:
+        assert results.coefficients[1].low < pooled.estimate < results.coefficients[1].high
+    else:
+        assert "was not completed" in results.withheld
+
+
+@pytest.mark.parametrize("kind", ["binomial", "poisson", "survival"])
+@pytest.mark.parametrize(
+    ("rows_per_person", "first_rows", "has_gaps"),
+    [(1, 3000, True), (1, 4000, True), (2, 4000, True), (2, 3000, False), (2, 4000, False)],
+)
+def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_person, first_rows, has_gaps):
+    table, rows = misfit(kind, 4000)
+    table, random = table.model_copy(update={"method": 2}), np.random.default_rng(0)
+    if has_gaps:
+        rows.values["marker"][::3] = np.nan
+    if rows_per_person > 1:
+        table, persons = table.model_copy(update={"person": "id"}), np.arange(len(rows)) // rows_per_person
+        rows = replace(rows, persons=persons, weights=person_weights(persons))
+    study = Study(table, 10, 4000, NOISE)
+    learner = learner_for(study)
+    state = learner.initial_state()
+    for round_, planned in enumerate(learner.plan):
+        current = rows.take(slice(first_rows)) if planned.kind in ("ranges", "totals") else rows
+        exact, sd = learner.row_sum(round_, state, Split(current, rows.take(slice(0)))), study.noise_at(planned.share)
+        state = learner.advance(round_, state, Total(exact + sd * random.standard_normal(len(exact)), sd))
+    notes, has_grown = estimate(RegressionModel(table, state)).notes, first_rows < len(rows)
+    assert any("number of rows changed" in note for note in notes) == (has_grown and not table.person)
+    assert any("outcome was counted in" in note for note in notes) == bool(table.person and (has_grown or has_gaps))
+
+
+@pytest.mark.parametrize("kind", ["binomial", "poisson", "survival"])
+def test_the_stated_noise_of_the_cases_is_their_spread(kind):
+    table, random = simulated_table(kind), np.random.default_rng(0)
+    rows, study = simulate_rows(kind, 500, random)[0], Study(table, 25, 500, NOISE)
+    learner = learner_for(study)
+    state, sd = learner.initial_state(), study.noise_at(learner.plan[0].share)
+    exact = learner.row_sum(0, state, Split(rows, rows.take(slice(0))))
+    totals = (Total(exact + sd * random.standard_normal(len(exact)), sd) for _ in range(400))
+    cases = [learner.advance(0, state, total)["model.counts"][1] for total in totals]
+    assert np.std(cases) == pytest.approx(noise_in_cases(study), rel=0.1)

@@ -1,0 +1,159 @@
+"""Every kind of study that a release has stored ends in an answer, on the page, in the terminal and in the exports."""
+
+import base64
+import io
+import json
+import re
+from pathlib import Path
+from threading import Thread
+from urllib.request import urlopen
+from xml.etree import ElementTree
+from zipfile import ZipFile
+
+import docx
+import pytest
+
+from fedbucket.commands.results import MOST_LINES, results_in_words
+from fedbucket.report.serving import page_server, render_recorded
+from fedbucket.runs.folder import RunFolder
+from fedbucket.runs.lookup import recorded
+from tests.compatibility.make_fixtures import open_fixture
+from tests.compatibility.table_studies import CONSORTIUMS, COUNTING, STUDIES
+from tests.support.studies.member_folders import run
+
+ALL = [(commit, name) for commit, names in STUDIES.items() for name in names if name not in CONSORTIUMS]
+ANSWERS = {
+    "additive": r"predicts outcome = well with an AUC of 0\.\d\d \(95 % CI 0\.\d\d to 0\.\d\d\) on about \d+ held-out",
+    "glm-exact": r"For outcome = well, 2 of 2 odds ratios have a 95 % CI that excludes 1, not adjusted for site",
+    "survival-exact": r"At \d+ days, unadjusted event-free survival was \d+ % \(95 % CI \d+ to \d+\) with route = in",
+    "validation-exact": r"In 1,500 rows, the AUC was 0\.\d\d \(95 % CI .*\), and observed over expected was",
+    "statistics-exact": r"Of 1,500 rows, 48 % had route = ",
+    "counts": r"About 1,\d\d0 rows \(± 30\) are eligible",
+}
+
+
+def plain(text):
+    return str(text).replace("\N{NO-BREAK SPACE}", " ")
+
+
+@pytest.fixture
+def unpack(tmp_path, monkeypatch):
+    """Return a function that unpacks a stored study, and returns its run folder."""
+    monkeypatch.chdir(tmp_path)
+
+    def unpack(name, commit="92789b4a", state="finished"):
+        with open_fixture(f"{commit}/{name}-{state}") as content:
+            content.extractall()
+        return str(next(Path("run").glob("study-counts-*"))) if name in COUNTING else "run"
+
+    return unpack
+
+
+@pytest.mark.parametrize(("commit", "name"), ALL)
+def test_the_page_leads_with_a_short_answer_and_folds_the_protocol(commit, name, unpack):
+    found = recorded(unpack(name, commit))
+    page, result = render_recorded(found), found.result
+    places = [
+        page.index(part)
+        for part in ('class="answer"', 'class="journal"', 'id="flow"', 'id="methods"', 'id="downloads"', "SHA-256")
+        if part != 'id="flow"' or result.flow
+    ]
+    assert places == sorted(places)
+    assert page.index('<details id="protocol">') < page.index("SHA-256")
+    assert len(plain(result.answer).split()) <= 40
+    assert len(re.findall(r"ε = [\d.]+ and δ", " ".join(result.methods))) == (not name.endswith("-exact"))
+    assert "None" not in " ".join([str(result.answer), *result.context, *result.methods])
+
+
+@pytest.mark.parametrize("name", ANSWERS)
+def test_the_answer_states_the_studys_own_figure(name, unpack):
+    assert re.search(ANSWERS[name], plain(recorded(unpack(name)).result.answer))
+
+
+@pytest.mark.parametrize("name", [name for name in STUDIES["92789b4a"] if name not in (*COUNTING, "consortium")])
+def test_a_run_ends_in_fifteen_lines_besides_its_warnings(name, unpack):
+    folder = RunFolder(Path(unpack(name)).resolve())
+    summary = json.loads(folder.summary.read_text())
+    lines = [line for line in results_in_words(folder, summary).splitlines() if not line.startswith("warning: ")]
+    assert len(lines) <= MOST_LINES == 15
+    assert max(map(len, lines)) <= 100
+    assert sum(line.startswith("Privacy") for line in lines) == 1
+    assert lines[-1].startswith("next: fedbucket ")
+    assert "Methods" in results_in_words(folder, summary, verbose=True)
+
+
+@pytest.mark.parametrize("name", ANSWERS)
+def test_word_and_svg_files_hold_the_tables_and_figures_of_the_page(name, unpack):
+    folder = unpack(name)
+    result = recorded(folder).result
+    assert run("export", folder, "--to", "docx", "--out", "paper.docx").exit_code == 0
+    document = docx.Document("paper.docx")
+    assert " ".join(result.methods) in [paragraph.text for paragraph in document.paragraphs]
+    first = next(result.list_tables())
+    written = [[cell.text for cell in row.cells] for row in document.tables[0].rows]
+    assert written[0] == list(first.head)
+    assert [row for row in written[1:] if row[1]] == [[row.label, *row.cells] for row in first.rows if row.cells]
+
+    files = run("export", folder, "--to", "svg", "--out", "figures").stdout.split()
+    assert "figures/flow.svg" in files
+    assert len(files) > 1
+    embedded = [part.blob for part in document.part.package.iter_parts() if part.content_type == "image/svg+xml"]
+    assert len(document.inline_shapes) == len(embedded) > 1
+    assert set(embedded) <= {Path(file).read_bytes() for file in files}
+    for file in files:
+        elements = list(ElementTree.parse(file).iter())[2:]
+        assert not [each for each in elements[1:] if "class" in each.attrib or "%" in "".join(each.attrib.values())]
+
+
+def test_a_forest_plot_carries_its_numbers_and_curves_their_numbers_at_risk(unpack):
+    found = recorded(unpack("survival-exact"))
+    run("export", "run", "--to", "svg")
+    forest, curves = (
+        [each.text for each in ElementTree.parse(f"run/svg/{name}.svg").iter()]
+        for name in ("hazard-ratios", "survival-curves")
+    )
+    assert {row.cells[0] for row in next(found.result.list_tables()).rows} <= set(forest)
+    assert "Follow-up, days" in curves
+    assert f"{round(found.summary['regression']['curves'][0]['at_risk']):,}" in curves
+
+
+def test_the_downloads_are_inside_the_page(unpack):
+    page = render_recorded(recorded(unpack("glm-exact")))
+    files = dict(re.findall(r'download="(.*?)" href="data:.*?;base64,(.*?)"', page))
+    assert list(files) == ["study.docx", "study-odds-ratios.svg", "study-flow.svg", "study-csv.zip"]
+    run("export", "run", "--to", "csv")
+    with ZipFile(io.BytesIO(base64.b64decode(files["study-csv.zip"]))) as archive:
+        assert {name: archive.read(name) for name in archive.namelist()} == {
+            path.name: path.read_bytes() for path in Path("run/csv").glob("*.csv")
+        }
+
+
+def test_the_live_page_of_a_statistics_study_has_its_table(unpack):
+    folder = unpack("statistics")
+    with page_server(lambda: recorded(folder), pause=1) as server:
+        Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            with urlopen(f"http://127.0.0.1:{server.server_port}/") as answer:
+                assert "Median (IQR)" in answer.read().decode()
+        finally:
+            server.shutdown()
+
+
+def test_an_unfinished_study_has_no_answer_and_exports_no_document(unpack):
+    folder = unpack("glm", state="unfinished")
+    assert recorded(folder).result.answer is None
+    refused = run("export", folder, "--to", "docx")
+    assert refused.exit_code == 1
+    assert not list(Path().rglob("*.docx"))
+
+
+@pytest.mark.parametrize(("commit", "is_warned"), [("d0f592f", True), ("92789b4a", False)])
+def test_a_private_regression_of_version_1_is_warned_of_once(commit, is_warned, unpack):
+    warnings = recorded(unpack("glm", commit)).result.warnings
+    assert sum("version 1" in warning for warning in warnings) == is_warned
+
+
+def test_the_true_bound_of_an_outdated_hold_out_rule_stands_beside_the_answer_and_in_the_methods(unpack):
+    result = recorded(unpack("additive")).result
+    assert any("ε = 6.0" in warning for warning in result.warnings)
+    assert "ε = 6.0" in result.methods[-1]

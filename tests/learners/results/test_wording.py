@@ -1,0 +1,199 @@
+"""Labels, units, nouns and the main input reach every output as text, and the numbers equal an outside reference."""
+
+import io
+import re
+from pathlib import Path
+from xml.etree import ElementTree
+
+import docx
+import numpy as np
+import pandas as pd
+import pytest
+import statsmodels.formula.api as smf
+
+import fedbucket
+from fedbucket.exchange.settings import read_federation
+from fedbucket.report.text import COLUMNS, describe_table
+from fedbucket.report.word import write_document
+from fedbucket.results.exhibits import Row, Table
+from fedbucket.results.names import Names
+from fedbucket.results.study import StudyResult
+from fedbucket.runs.lookup import recorded
+from tests.support.data.tables import PATIENTS, PRIVACY, schema, table_settings
+from tests.support.studies.member_folders import run
+
+HOSTILE = '<script>&"{{7*7}}]]>'
+GLM = ("--model", "glm", "--target", "ill", "--no-privacy")
+
+
+def plain(text):
+    return str(text).replace("\N{NO-BREAK SPACE}", " ")
+
+
+@pytest.fixture
+def rows(tmp_path, monkeypatch):
+    """Write two sites' files, and return their pooled rows."""
+    monkeypatch.chdir(tmp_path)
+    random = np.random.default_rng(0)
+    table = pd.DataFrame({"age": random.normal(60, 12, 900).round(), "dose": random.lognormal(0, 1, 900).round(3)})
+    table["ward"] = random.choice(["east", "north", "south"], 900)
+    risk = 1 / (1 + np.exp(-(0.04 * (table.age - 60) + 0.5 * np.log(table.dose) + 0.6 * (table.ward == "south"))))
+    table["ill"] = np.where(random.random(900) < risk, "yes", "no")
+    table[:450].to_csv("a.csv", index=False)
+    table[450:].to_csv("b.csv", index=False)
+    return table
+
+
+def fit(*options):
+    assert run("new", "study", *options, "--from", "a.csv", "b.csv").exit_code == 0
+    fedbucket.run("study", out="run", simulate=True, quiet=True)
+    return recorded("run").result
+
+
+def format_ratio(reference, term, step=1.0):
+    value, low, high = np.exp(step * np.array([reference.params[term], *reference.conf_int().loc[term]]))
+    return f"{value:.2f} ({low:.2f} to {high:.2f})"
+
+
+@pytest.mark.lengthy
+def test_ratios_per_round_step_equal_those_of_statsmodels_and_the_main_input_leads(rows):
+    inputs = (
+        "--input",
+        "ward",
+        "--input",
+        "log(dose)",
+        "--input",
+        "age",
+        "--reference",
+        "ward=north",
+        "--no-site-effects",
+    )
+    result = fit(*GLM, *inputs, "--main-input", "age", "--label", "age=Age", "--unit", "age=years", "--noun", "patient")
+    formula = "I((ill == 'yes') * 1) ~ age + np.log(dose) + C(ward, Treatment('north'))"
+    reference, ward = smf.logit(formula, rows).fit(disp=0), "C(ward, Treatment('north'))[T.{}]"
+    assert [(row.label, row.cells[:1]) for row in result.exhibits[0].rows] == [
+        ("Age, per 10 years", (format_ratio(reference, "age", 10),)),
+        ("dose, per doubling", (format_ratio(reference, "np.log(dose)", np.log(2)),)),
+        ("ward", ()),
+        ("north", ("1 (reference)",)),
+        ("east", (format_ratio(reference, ward.format("east")),)),
+        ("south", (format_ratio(reference, ward.format("south")),)),
+    ]
+    assert result.answer.before.startswith("Per 10 years of age, the odds of ill = yes")
+    assert result.answer.key == f"{format_ratio(reference, 'age', 10).split()[0]} times as high"
+    assert result.context[0] == f"900 patients; {sum(rows.ill == 'yes')} had ill = yes."
+
+
+@pytest.mark.lengthy
+def test_a_main_input_with_an_interaction_gets_no_single_ratio(rows):
+    result = fit(*GLM, "--main-input", "age", "--interaction", "age:ward")
+    assert "no single odds ratio" in str(result.answer)
+    assert not re.search(r"\d", str(result.answer))
+
+
+@pytest.mark.lengthy
+def test_the_methods_state_the_criteria_the_exclusions_and_the_clipping(rows):
+    rows.loc[:9, "dose"] = np.nan
+    rows[:450].to_csv("a.csv", index=False)
+    result = fit("--model", "glm", "--target", "age", "--bounds", "30", "90", "--include", "ward in east, south")
+    methods = plain(" ".join(result.methods))
+    for fact in (
+        "ward is 'east' or 'south'",
+        "with a missing",
+        "clipped to 30 to 90 (age)",
+        "ε = 4 and δ = 1e-5",
+        "one row",
+    ):
+        assert fact in methods
+
+
+@pytest.mark.lengthy
+def test_hostile_labels_stay_text_everywhere(rows):
+    fit(*GLM, "--main-input", "age", "--label", f"age={HOSTILE}", "--unit", "age=a\nb\x1b\ufffe", "--noun", "<i>")
+    assert "<script>" not in Path("run/report.html").read_text()
+    assert "\x1b" not in run("report", "run").output
+    run("export", "run", "--to", "docx")
+    assert docx.Document("run/docx/study.docx").tables[0].cell(1, 0).text.startswith(HOSTILE)
+    run("export", "run", "--to", "svg")
+    elements = list(ElementTree.parse("run/svg/odds-ratios.svg").iter())
+    assert any(HOSTILE in (each.text or "") for each in elements)
+    assert not any("script" in each.tag for each in elements)
+
+
+@pytest.mark.lengthy
+def test_an_exact_table_equals_pandas_and_marks_small_counts(rows):
+    rows.loc[:2, "age"] = np.nan
+    rows[:450].to_csv("a.csv", index=False)
+    run("new", "study", "--target", "ill", "--no-privacy", "--from", "a.csv", "b.csv")
+    printed = run("statistics", "study/federation.toml").stdout
+    lines = [" ".join(line.split()) for line in printed.splitlines()]
+    assert f"Mean (SD) {rows.age.mean():.1f} ({rows.age.std():.1f})" in lines
+    assert "Median (IQR) {:.0f} ({:.0f} to {:.0f})".format(*rows.age.quantile([0.5, 0.25, 0.75])) in lines
+    assert f"south {sum(rows.ward == 'south')} ({100 * np.mean(rows.ward == 'south'):.0f})" in lines
+    assert "Missing, n (%) 3† (<1)" in lines
+    assert any(line.startswith("warning:") and "unsafe to publish" in line for line in lines)
+    assert run("export", "study", "--to", "docx").exit_code == 0, "the study's name finds its only table"
+
+
+@pytest.mark.lengthy
+def test_relabelling_a_table_changes_its_words_and_counts_nothing_again(rows):
+    run("new", "study", "--target", "ill", "--from", "a.csv", "b.csv")
+    before = run("statistics", "study/federation.toml").stdout
+    settings = Path("study/federation.toml")
+    settings.write_text(settings.read_text().replace("ward = { ", 'ward = { label = "Hospital ward", '))
+    after = run("statistics", "study/federation.toml").stdout
+    assert after.split()[:8] == before.split()[:8]
+    assert "Hospital ward" in after
+    assert len(list(Path("runs/study").glob("study-counts-*"))) == 1
+
+
+@pytest.mark.parametrize(
+    ("noun", "person", "unit", "expected"),
+    [
+        (None, None, "example", "rows"),
+        ("patient", None, "example", "patients"),
+        ("goose/geese", None, "example", "geese"),
+        ("biopsy", None, "example", "biopsies"),
+        ("patient", "id", "person", "patients"),
+        ("admission", "id", "person", "persons"),
+        ("patient", "id", "example", "rows"),
+    ],
+)
+def test_a_noun_never_calls_rows_persons_or_persons_rows(noun, person, unit, expected):
+    table = schema(PATIENTS, noun=noun, person=person)
+    assert Names(table_settings(table=table, privacy=PRIVACY | {"unit": unit})).nouns == expected
+
+
+@pytest.mark.parametrize(
+    ("label", "phrase"),
+    [
+        ("Age at ICU admission", "age at ICU admission"),
+        ("BMI", "BMI"),
+        ("Glasgow Coma Scale", "Glasgow Coma Scale"),
+        ("Crohn's disease", "Crohn's disease"),
+    ],
+)
+def test_a_proper_name_keeps_its_capital_within_a_sentence(label, phrase):
+    table = schema(PATIENTS | {"age": {"kind": "numeric", "label": label}})
+    assert Names(table_settings(table=table)).phrase("age") == phrase
+
+
+def test_a_wide_table_continues_in_blocks_that_fit_the_terminal():
+    cells = tuple(f"{n}80.0 (272.0 to 288.0)" for n in range(7))
+    table = Table("wide", "Wide", ("Characteristic", *"abcdefg"), (Row("age", ()), Row("Median", cells)))
+    lines = describe_table(table)
+    assert max(map(len, lines)) <= COLUMNS
+    medians = [line.split("  ") for line in lines if line.startswith("  Median")]
+    assert tuple(cell.strip() for line in medians for cell in line if "(" in cell) == cells
+
+
+def test_a_word_table_repeats_its_heading_and_has_room_for_a_short_one_beside_long_ones():
+    table = Table("wide", "Wide", ("Months", *["Event-free survival of a long group"] * 4), (Row("20", ("1",) * 4),))
+    document = docx.Document(io.BytesIO(write_document(StudyResult("", exhibits=(table,)), "study")))
+    assert document.tables[0].columns[0].width.cm > 1.7
+    assert len(document.element.xpath("//w:tr[1]/w:trPr/w:tblHeader")) == 1
+
+
+def test_setting_the_mechanism_to_none_drops_the_parameters_of_the_noise(rows):
+    run("new", "study", "--target", "ill", "--from", "a.csv", "b.csv")
+    assert read_federation(Path("study/federation.toml"), {"privacy.mechanism": "none"}).guarantee is None

@@ -1,0 +1,121 @@
+"""The baseline table of a statistics study, against NumPy on the pooled rows."""
+
+import csv
+import io
+
+import numpy as np
+import pytest
+
+from benchmarks.tables.coverage import summarise_trials, tabulate_repeatedly
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.learners.statistics.baseline import baseline_table
+from fedbucket.learners.statistics.baseline_cells import Baseline
+from fedbucket.learners.statistics.estimates import Counting, count_error
+from fedbucket.learners.statistics.summaries import BinnedColumn
+from fedbucket.learners.sums.learner import run_in_memory
+from fedbucket.report.downloads import format_csv
+from fedbucket.results.stored_tables import parse_field
+from fedbucket.tables.columns import Split
+from tests.support.data.tables import NUMERIC, PATIENTS, PRIVACY, columns_of, patients, schema, table_settings
+
+ROWS = patients(2400, np.random.default_rng(0))
+ROWS.values["age"][::10] = np.nan
+RANGED = PATIENTS | {"age": {"kind": "numeric", "range": [20, 90]}, "ph": {"kind": "numeric", "range": [7, 7.8]}}
+
+
+def study_of(inputs=PATIENTS, privacy=PRIVACY, **table):
+    settings = table_settings(rounds=1, privacy=privacy, table=schema(inputs, model="statistics", **table))
+    return Counting(settings, settings.table, settings.guarantee, count_error(settings))
+
+
+def tabulate(study, seed=0):
+    state = run_in_memory(study.learner, Split(ROWS, ROWS.take(slice(0))), np.random.default_rng(seed).standard_normal)
+    return baseline_table(study, state)
+
+
+def cells(table, column, statistic, level=""):
+    key = (column, statistic, level)
+    return next(line["cells"] for line in table["lines"] if (line["column"], line["statistic"], line["level"]) == key)
+
+
+def test_without_noise_each_group_has_the_counts_and_means_of_its_rows():
+    table = tabulate(study_of(privacy={"mechanism": "none"}, baseline={"by": "y"}))
+    assert table["groups"] == ["all", "y: 0", "y: 1"]
+    for index, rows in enumerate([ROWS, *(ROWS.take(ROWS.values["y"] == level) for level in (0, 1))]):
+        age = rows.values["age"]
+        assert cells(table, "", "count")[index]["value"] == pytest.approx(len(rows))
+        assert cells(table, "age", "mean")[index]["value"] == pytest.approx(np.nanmean(age))
+        assert cells(table, "age", "missing")[index]["share"] == pytest.approx(np.isnan(age).mean())
+        assert cells(table, "ward", "count", "b")[index]["value"] == pytest.approx((rows.values["ward"] == 1).sum())
+        for statistic, share in {"lower quartile": 0.25, "median": 0.5, "upper quartile": 0.75}.items():
+            assert cells(table, "age", statistic)[index]["value"] == pytest.approx(np.nanquantile(age, share), abs=1.5)
+
+
+def skewed_rows(count, generator):
+    """Return laboratory values of which half are small whole numbers, a column of mostly zeros, and a wide one."""
+    labs = {
+        f"lab{index}": np.where(
+            generator.random(count) < 0.5, generator.integers(8, 15, count), generator.lognormal(5.5, 1.5, count)
+        )
+        for index in range(3)
+    }
+    gains = np.where(generator.random(count) < 0.85, 0.0, generator.pareto(1.2, count) * 1000)
+    return columns_of(**labs, gains=gains, level=generator.normal(-3e5, 2e3, count), y=generator.random(count) < 0.4)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("method", [1, 2])
+@pytest.mark.parametrize(("included", "epsilon", "given"), [(300, 1.0, 0.0), (300, 4.0, 0.4), (2400, 4.0, 0.9)])
+def test_intervals_cover_skewed_columns_also_if_few_declared_rows_are_included(included, epsilon, given, method):
+    rows = skewed_rows(included, np.random.default_rng(1))
+    table = schema({name: NUMERIC for name in rows.values if name != "y"}, method=method)
+    settings = table_settings(privacy=PRIVACY | {"epsilon": epsilon}, table=table)
+    found = summarise_trials(list(tabulate_repeatedly(settings, rows, runs=30, seed=0)))
+    assert all(each["coverage"] >= 0.9 for each in found.values() if each["figures"] >= 30), found
+    assert min(each["given"] for each in found.values()) >= given * (method - 1), found
+
+
+@pytest.mark.parametrize("edges", [[1e-3, 2e-3, 3e-3], [8.0, 9.0, 10.0], [0.0, 1e6, 2e6]])
+def test_bins_that_miss_the_values_give_no_mean_and_no_upper_quartile(edges):
+    values = skewed_rows(500, np.random.default_rng(2)).values["lab0"]
+    counts = np.bincount(np.searchsorted(edges, values, "right"), minlength=4) * 1.0
+    summary = BinnedColumn(np.array(edges), counts, 5.0).summarise()
+    assert "agree on a range" in summary.mean
+    assert "agree on a range" in summary.quantiles[0.75]
+
+
+def test_a_mean_names_its_range_and_the_share_outside_it():
+    inputs, ages = RANGED | {"age": {"kind": "numeric", "range": [20, 50]}}, ROWS.values["age"]
+    (cell,) = cells(tabulate(study_of(inputs, baseline={}, method=2)), "age", "mean")
+    assert (cell["clipped_low"], cell["clipped_high"]) == pytest.approx((20, 50))
+    assert cell["value"] == pytest.approx(np.nanmean(ages.clip(20, 50)), abs=3 * cell["noise"])
+    assert cell["outside"] == pytest.approx((ages > 50).sum() / np.isfinite(ages).sum(), abs=3 * cell["outside_noise"])
+    assert cell["noise"] < 0.3
+
+
+def test_an_empty_group_gets_no_mean_and_a_rare_learned_level_no_name():
+    inputs = RANGED | {"ward": {"kind": "category", "levels": ["a", "b", "c", "secret"]}}
+    table = tabulate(study_of(inputs, baseline={"by": "ward"}, learned=["ward"]))
+    assert table["groups"][-1] == "ward: (other or missing)"
+    assert cells(table, "age", "mean")[-1] == {}
+    assert "secret" not in str(table)
+
+
+def test_without_the_setting_a_study_keeps_its_plan_and_tensors():
+    learner = study_of(RANGED).learner
+    assert [(each.size, each.share) for each in learner.plan] == [(57, 1.0)]
+    assert "statistics.groups" not in learner.initial_state()
+
+
+def test_groups_must_be_the_levels_of_a_category():
+    with pytest.raises(SettingsError, match="expected a category"):
+        study_of(baseline={"by": "age"})
+
+
+def test_names_stay_text_in_the_csv():
+    table = tabulate(study_of(RANGED | {"ward": {"kind": "category", "levels": ["=1+1", "<b>", "c"]}}))
+    rows = {
+        row["level"]: row
+        for row in csv.DictReader(io.StringIO(format_csv(parse_field(Baseline, table, "baseline").to_data("baseline"))))
+    }
+    assert float(rows["'=1+1"]["share"]) == pytest.approx(1 / 3, abs=0.05)

@@ -1,0 +1,115 @@
+"""A private baseline table adds up, covers, rounds and is forecast; an exact one has standardised differences."""
+
+import re
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fedbucket.exchange.settings.cohort import Baseline
+from fedbucket.learners.proposals.prediction import PredictionRequest
+from fedbucket.learners.proposals.request import Scope
+from fedbucket.learners.statistics import baseline_cells
+from fedbucket.learners.statistics.baseline import baseline_table
+from fedbucket.learners.statistics.estimates import counting
+from fedbucket.learners.statistics.table_one import TableOne
+from fedbucket.learners.sums.learner import run_in_memory
+from fedbucket.learners.sums.plans import forecast_study
+from fedbucket.results.intervals import around, between
+from fedbucket.results.names import Names
+from fedbucket.results.rounding import format_by_margin, format_count, margin_of
+from fedbucket.results.stored_tables import parse_field
+from fedbucket.scaffold.trial import draft_trial
+from fedbucket.tables.columns import read_split
+from tests.support.studies.member_folders import run
+
+pytestmark = pytest.mark.lengthy
+RANDOM = np.random.default_rng(0)
+FRAME = pd.DataFrame(
+    {f"sign{k}": RANDOM.choice(["no", "yes"], 1000, p=[1 - p, p]) for k, p in enumerate([0.04, 0.05, 0.1, 0.3, 0.5])}
+    | {"age": RANDOM.normal(54, 12, 1000).round(), "arm": RANDOM.choice(["a", "b"], 1000, p=[0.85, 0.15])}
+)
+
+
+def tabulate(folder, is_private, runs):
+    FRAME.to_csv(folder / "a.csv", index=False)
+    trial = draft_trial(folder / "study", [folder / "a.csv"], PredictionRequest(), Scope("arm", is_private=is_private))
+    trial.write()
+    study, random = counting(trial.settings, 1.0, Baseline(by="arm")), np.random.default_rng(1)
+    split = read_split(folder / "a.csv", study.settings.table)
+    tables = (baseline_table(study, run_in_memory(study.learner, split, random.standard_normal)) for _ in range(runs))
+    baselines = (parse_field(baseline_cells.Baseline, table, "baseline") for table in tables)
+    return [TableOne(baseline.without_empty_groups(), Names(study.settings)) for baseline in baselines]
+
+
+@pytest.fixture(scope="module")
+def tables(tmp_path_factory):
+    return tabulate(tmp_path_factory.mktemp("baseline"), True, 80)
+
+
+def test_levels_add_up_to_their_group_and_groups_to_the_total(tables):
+    for table in tables:
+        sizes = [cell.value for cell in table.baseline.lines[0].cells]
+        for name in FRAME.filter(like="sign"):
+            counts = np.array([[cell.value for cell in line.cells] for line in table.columns[name]])
+            assert counts.min() >= 0
+            np.testing.assert_allclose(counts.sum(axis=0), sizes, atol=0.01)
+            np.testing.assert_allclose(counts[:, 1:].sum(axis=1), counts[:, 0], atol=0.01)
+
+
+def test_counts_and_shares_keep_their_coverage(tables):
+    groups, counts, shares = [FRAME, FRAME.query("arm == 'a'"), FRAME.query("arm == 'b'")], [], []
+    for line in (line for table in tables for line in table.baseline.lines if line.level in ("no", "yes")):
+        for cell, rows in zip(line.cells, groups, strict=False):
+            has_level = rows[line.column].to_numpy() == line.level
+            counts.append(cell.low <= has_level.sum() <= cell.high)
+            shares.append(cell.share_low <= has_level.mean() <= cell.share_high)
+    assert 0.935 < np.mean(counts) < 0.985
+    assert 0.935 < np.mean(shares) < 0.99
+
+
+def test_a_level_that_nobody_has_is_rarely_called_present(tables):
+    def has_false_level(table):
+        rows = [row for row in table.tabulate("", "").rows if "missing" in row.label.lower()]
+        return any(not cell.startswith("0 to") for row in rows for cell in row.cells[:-1])
+
+    assert sum(map(has_false_level, tables)) <= 4
+
+
+def test_the_forecast_is_near_the_margins_and_says_what_narrows_them(tables):
+    (notice,) = forecast_study(tables[0].names.settings).notices
+    measured = np.median([100 * margin_of(table.columns["sign4"][0].cells[0].share_estimate) for table in tables])
+    assert measured <= float(re.search(r"±(\d+) overall", notice.sentence)[1]) <= 1.8 * measured
+    assert "an agreed range" in notice.remedy
+
+
+def test_a_forecast_charges_nothing(tmp_path):
+    tabulate(tmp_path, True, 0)
+    done = run("statistics", tmp_path / "study/federation.toml", "--by", "ARM", "--forecast", "--out", tmp_path / "run")
+    assert "Expect margins" in done.stdout
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("value", "margin", "text"),
+    [(54.3, 12, "54"), (74.42, 0.3, "74.4"), (134, 10, "134"), (54.4, 1, "54.4"), (0, 1e-9, "0"), (2.34, 30, "2.3")],
+)
+def test_a_figure_has_two_digits_and_moves_by_at_most_a_quarter_of_its_margin(value, margin, text):
+    assert format_by_margin(between(value, value - margin, value + margin)) == text
+
+
+def test_a_printed_count_has_two_digits_and_does_not_exceed_its_group():
+    assert format_count(around(862, 60)) == "860"
+    assert format_count(around(826, 20), most=827) == "827"
+
+
+def test_two_exact_groups_get_standardised_differences(tmp_path):
+    (table,) = tabulate(tmp_path, False, 1)
+    ages, shares = FRAME.groupby("arm").age, FRAME.sign3.eq("yes").groupby(FRAME.arm).mean()
+    assert table.differences["age", "mean", ""] == pytest.approx(ages.mean().diff()["b"] / ages.var().mean() ** 0.5)
+    assert table.differences["sign3", "count", "yes"] == pytest.approx(
+        shares.diff()["b"] / (shares - shares**2).mean() ** 0.5
+    )
+    printed = table.tabulate("", "")
+    assert printed.head[-1] == "SMD"
+    assert {len(row.cells) for row in printed.rows} == {0, 4}

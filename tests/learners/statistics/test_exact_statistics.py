@@ -1,0 +1,100 @@
+"""Statistics without noise, against pandas on the pooled rows."""
+
+from random import Random
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fedbucket.aggregator.inspection import verify
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.statistics.baseline import baseline_table
+from fedbucket.learners.statistics.estimates import counting, histograms
+from fedbucket.learners.sums.learner import Total
+from fedbucket.tables.columns import Split
+from tests.support.data.tables import NUMERIC, PATIENTS, TableFederation, columns_of, schema, table_settings
+
+DRAW = np.random.default_rng(0)
+FRAME = pd.DataFrame(
+    {
+        "skewed": np.where(DRAW.random(302) < 0.4, 0, DRAW.lognormal(3, 3, 302).round(2)),
+        "signed": np.where(DRAW.random(302) < 0.1, np.nan, DRAW.normal(0, 1e-4, 302)),
+        "offset": 1e6 + DRAW.integers(50, size=302) / 10,
+        "outlier": np.append(DRAW.integers(5, size=301), 1e12),
+        "constant": np.full(302, 7.4),
+        "arm": np.append(DRAW.integers(2, size=301), 2),
+        "y": DRAW.integers(2, size=302),
+    }
+)
+NUMBERS = list(FRAME.columns[:5])
+INPUTS = dict.fromkeys(NUMBERS, NUMERIC) | {"arm": {"kind": "category", "levels": ["a", "b", "single", "empty"]}}
+INPUTS["skewed"] = {"kind": "numeric", "range": [0, 10]}
+STATISTICS = {"mean": "mean", "standard deviation": "std", "lower quartile": "25%", "median": "50%"}
+STATISTICS["upper quartile"] = "75%"
+
+
+def run(answering=lambda round_: (0, 1, 2)):
+    table = schema(INPUTS, baseline={"by": "arm"})
+    study = counting(table_settings(privacy={"mechanism": "none"}, table=table), 1.0)
+    rows = columns_of(**{name: FRAME[name].to_numpy() for name in FRAME})
+    sites = [Split(rows.take(slice(site, None, 3)), rows.take(slice(0))) for site in range(3)]
+    state = study.learner.initial_state()
+    assert len(study.learner.plan) == study.settings.total_rounds
+    for round_ in range(len(study.learner.plan)):
+        sums = [study.learner.row_sum(round_, state, sites[site]) for site in answering(round_)]
+        state = study.learner.advance(round_, state, Total(sum(sums), 0.0) if sums else None)
+    return study, state
+
+
+def lines_of(table):
+    return {(line["column"], line["statistic"]): line for line in table["lines"]}
+
+
+def test_every_figure_of_every_group_is_that_of_pandas():
+    table = baseline_table(*run())
+    assert table["groups"][:5] == ["all", "arm: a", "arm: b", "arm: single", "arm: empty"]
+    lines = lines_of(table)
+    for place, rows in enumerate([FRAME, *(FRAME[FRAME.arm == level] for level in range(4))]):
+        assert lines["", "count"]["cells"][place]["value"] == pytest.approx(len(rows))
+        for name in NUMBERS:
+            assert lines[name, "missing"]["cells"][place]["value"] == rows[name].isna().sum()
+            for statistic, key in STATISTICS.items():
+                line, exact = lines[name, statistic], rows[name].describe()[key]
+                if np.isnan(exact):
+                    assert line["withheld"][place]
+                else:
+                    assert line["cells"][place]["value"] == pytest.approx(exact, rel=1e-7, abs=1e-12)
+                    assert line["cells"][place]["noise"] == 0
+
+
+def test_histograms_count_every_row_in_bins_where_the_rows_are():
+    found = histograms(*run())
+    assert all(sum(each.counts.values()) == len(FRAME) for each in found.values())
+    assert max(found["offset"].counts.values()) < len(FRAME) / 4
+    assert float(found["offset"].quantiles["0.95"]) == FRAME.offset.quantile(0.95)
+
+
+@pytest.mark.parametrize(
+    ("answering", "last"),
+    [(lambda round_: () if round_ in (1, 2) else (0, 1, 2), 1), (lambda round_: (0, 1, 2) if round_ < 3 else (0,), 3)],
+)
+def test_after_void_rounds_or_a_lost_site_a_quartile_is_bracketed_or_withheld(answering, last):
+    lines, rows = lines_of(baseline_table(*run(answering))), FRAME[::last]
+    for name in NUMBERS:
+        assert lines[name, "mean"]["cells"][0]["value"] == pytest.approx(rows[name].mean())
+        if cell := lines[name, "median"]["cells"][0]:
+            assert cell["low"] - 1e-12 <= rows[name].median() <= cell["high"] + 1e-12
+    assert lines["constant", "median"]["cells"][0]
+
+
+@pytest.mark.lengthy
+def test_under_secure_aggregation_the_table_is_exact_and_the_study_verifies(tmp_path):
+    table = schema(PATIENTS, model="statistics", method=2)
+    settings = table_settings("abc", rounds=1, quorum=3, masked=True, privacy={"mechanism": "none"}, table=table)
+    federation = TableFederation(tmp_path, settings, rows=200).run(Random(0))
+    ages = pd.concat(map(pd.read_csv, federation.files.values())).age
+    results = kind_of(settings).read_results(federation.parent_bucket, settings.total_rounds)
+    lines = lines_of(results["statistics"]["baseline"])
+    found = [lines["age", statistic]["cells"][0]["value"] for statistic in STATISTICS]
+    assert found == pytest.approx(ages.describe()[list(STATISTICS.values())].tolist())
+    assert {each.verdict for each in verify(federation.parent_bucket, "study")} == {"good"}

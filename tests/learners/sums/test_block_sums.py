@@ -1,0 +1,175 @@
+"""Every learner that declares that it adds up gives the same sums on blocks as in memory, and so does a site."""
+
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+from fedbucket.exchange.errors import LimitExceeded, TaskError
+from fedbucket.exchange.settings import read_federation
+from fedbucket.exchange.sums import Total
+from fedbucket.learners.regression.exact import ExactLearner
+from fedbucket.learners.site import SiteAccess
+from fedbucket.learners.statistics.exact import ExactStatisticsLearner
+from fedbucket.learners.sums.learner import SumLearner
+from fedbucket.learners.sums.plans import learner_of, sum_kind_of
+from fedbucket.learners.sums.scale import find_block_obstacle, judge_size
+from fedbucket.learners.sums.table_sums import TableSums
+from fedbucket.learners.sums.wide_sums import DIGITS, narrow
+from fedbucket.tables import parsing
+from fedbucket.tables.blocks.table import BlockRows, MemoryRows
+from tests.support.data.blocks import client_with, sum_round, use_tiny_blocks, visits, write_parts
+from tests.support.data.tables import NUMERIC, schema, table_settings
+
+pytestmark = pytest.mark.lengthy
+
+GLM, SURVIVAL = "--model glm --input age --input ward", "--time months --event y=1"
+PROPOSED = {
+    "additive": "--target y --person= --pairs --site-effects",
+    "additive by person": "--target y --person id --include age>50",
+    "exact additive": "--target months --person= --no-privacy",
+    "trees": "--target y --model trees --no-privacy --person=",
+    "GLM by person": f"{GLM} --target y --person id --site-effects",
+    "exact GLM by person": f"{GLM} --target y --person id --no-privacy --per-site --main-input age",
+    "exact GLM of few events": f"{GLM} --target rare --site-effects --no-privacy --person=",
+    "survival": f"{SURVIVAL} --input age --person=",
+    "curves": f"{SURVIVAL} --group ward --input= --no-privacy --person=",
+    "validation": "--validate-column risk --event y=1 --person id --by ward",
+    "exact validation": "--validate-column risk --event y=1 --person= --no-privacy --per-site",
+    "exact validation of numbers": "--validate-column age --target months --person= --no-privacy",
+    "survival validation": f"--validate-column risk {SURVIVAL} --horizon 9 --person=",
+}
+IN_MEMORY = {
+    "exact Cox": f"{SURVIVAL} --input age --no-privacy --person=",
+    "exact survival validation": f"--validate-column risk {SURVIVAL} --horizon 9 --no-privacy --person=",
+}
+BASELINE = schema({"age": NUMERIC}, model="statistics", method=2, baseline={"by": "y"})
+WRITTEN = {
+    "baseline table": {"table": BASELINE},
+    "exact baseline table": {"table": BASELINE, "privacy": {"mechanism": "none"}},
+    "counts": {"table": schema({"age": NUMERIC}, model="counts", method=2)},
+}
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("sites")
+    write_parts(folder / "a", visits(1))
+    return write_parts(folder / "b", visits())
+
+
+@pytest.fixture(scope="module")
+def study(source):
+    @cache
+    def propose(name):
+        if name in WRITTEN:
+            return table_settings(rounds=1, **WRITTEN[name])
+        folder, sites = source.with_name(name.lower().replace(" ", "-")), [str(source.with_name("a")), str(source)]
+        result = CliRunner().invoke(main, ["new", str(folder), "--from", *sites, *(PROPOSED | IN_MEMORY)[name].split()])
+        assert result.exit_code == 0, result.output
+        return read_federation(folder / "federation.toml")
+
+    return propose
+
+
+@pytest.fixture(autouse=True)
+def root(monkeypatch, tmp_path):
+    return use_tiny_blocks(monkeypatch, tmp_path)
+
+
+def innermost(learner):
+    return innermost(learner.learner) if hasattr(learner, "learner") else learner
+
+
+def read_digits(learner, round_, total):
+    """Return a sum with its fixed-point digits as numbers, after checking that each fits its 30 bits."""
+    inner = innermost(learner)
+    digits = {ExactLearner: inner.plan[round_].size, ExactStatisticsLearner: 3 * 3 * DIGITS}.get(type(inner))
+    if digits is None:
+        return total
+    sums = np.split(total, 2 if learner.study.table.per_site else 1)
+    assert max(np.abs(each[:digits]).max() for each in sums) < 2**15
+    return np.concatenate([np.append(narrow(each[:digits]), each[digits:]) for each in sums])
+
+
+@pytest.mark.parametrize("name", [*PROPOSED, *WRITTEN])
+def test_the_sum_over_blocks_is_the_sum_in_memory(study, source, name):
+    settings, own = study(name), client_with(source, id="b")
+    on_blocks, in_memory = TableSums(own, Path(), None), TableSums(own, Path(), source, is_function=True)
+    assert isinstance(on_blocks.read(settings).rows, BlockRows)
+    assert isinstance(in_memory.read(settings).rows, MemoryRows)
+    learner = learner_of(settings)
+    state = learner.initial_state()
+    for round_, planned in enumerate(learner.plan):
+        if name == "trees" and round_ > 8 and not planned.held_out:
+            continue
+        sums = [sum_round(each, settings, round_, state) for each in (on_blocks, in_memory)]
+        actual, expected = (read_digits(learner, round_, each) for each in sums)
+        np.testing.assert_allclose(actual, expected, rtol=1e-11, atol=1e-9, err_msg=f"round {round_}")
+        state = learner.advance(round_, state, Total(sums[1], learner.study.noise_at(planned.share)))
+
+
+def test_that_comparison_covers_every_learner_that_adds_up(study):
+    def descendants(kind):
+        return {kind, *(each for child in kind.__subclasses__() for each in descendants(child))}
+
+    compared = {type(innermost(learner_of(study(name)))) for name in [*PROPOSED, *WRITTEN]}
+    assert {each for each in descendants(SumLearner) if each.adds_up and "tests" not in each.__module__} <= compared
+
+
+@pytest.mark.parametrize(
+    ("name", "is_function", "reason"),
+    [
+        ("exact Cox", False, "risk sets"),
+        ("exact survival validation", False, "concordance"),
+        ("additive by person", False, "set `person`"),
+        ("additive", True, "as a job"),
+    ],
+)
+def test_a_study_that_stays_in_memory_says_why(study, source, monkeypatch, name, is_function, reason):
+    settings, own = study(name), client_with(source, state="file:///unused")
+    assert reason in str(judge_size(source, settings, own, is_function))
+    monkeypatch.setattr(parsing, "MAX_VALUES", 1000)
+    with pytest.raises(LimitExceeded, match=reason):
+        sum_round(TableSums(own, Path(), None, holdout_key=b"k", is_function=is_function), settings)
+
+
+def test_blocks_by_person_need_the_column_that_the_member_declared(study, source):
+    settings = study("additive by person")
+    assert find_block_obstacle(settings, client_with(source, state="file:///unused", person="id")) is None
+    assert "'ward'" in find_block_obstacle(settings, client_with(source, state="file:///unused", person="ward"))
+
+
+def open_both(settings, own):
+    accesses = SiteAccess(own, Path()), SiteAccess(own, Path("other"), is_function=True)
+    return map(sum_kind_of(settings).open_site, accesses)
+
+
+@pytest.mark.parametrize("name", ["exact additive", "exact GLM by person", "exact validation", "exact baseline table"])
+@pytest.mark.parametrize("person", [None, "id"])
+def test_min_rows_and_warnings_cover_the_whole_site(study, source, name, person):
+    on_blocks, in_memory = open_both(study(name), client_with(source, min_rows=5, person=person))
+    assert on_blocks.list_cells() == in_memory.list_cells()
+    assert on_blocks.list_input_warnings() == in_memory.list_input_warnings()
+    assert on_blocks.count_summed_rows() == in_memory.count_summed_rows()
+
+
+def test_a_cell_is_refused_by_its_size_in_all_blocks(study, source):
+    settings = study("exact GLM of few events")
+    assert sum_round(TableSums(client_with(source, min_rows=3), Path(), None), settings).any()
+    with pytest.raises(TaskError, match=r"three.rows with rare"):
+        sum_round(TableSums(client_with(source, min_rows=4), Path(), None), settings)
+
+
+@pytest.mark.parametrize("name", ["additive by person", "exact additive"])
+def test_scores_use_every_held_out_row_and_a_dropped_site_leaves_no_blocks(study, source, root, name):
+    on_blocks, in_memory = open_both(study(name), client_with(source))
+    model = on_blocks.fit_baseline()
+    assert on_blocks.sampled_share < in_memory.sampled_share == 1
+    assert on_blocks.score(model).metrics == pytest.approx(in_memory.score(model).metrics)
+    assert on_blocks.score_constant().metrics == pytest.approx(in_memory.score_constant().metrics)
+    del on_blocks
+    assert list(root.rglob("*.block")) == []

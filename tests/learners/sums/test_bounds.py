@@ -1,0 +1,87 @@
+"""One row moves the sum of every kind of round by at most 1, whatever global model the parent publishes."""
+
+import numpy as np
+import pytest
+
+from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.exchange.errors import InvalidTensorFile
+from fedbucket.learners.additive import fit_sums
+from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.plans import learner_for
+from fedbucket.tables.columns import Split
+from tests.support.data.tables import table_of
+from tests.support.learners.sensitivity import INPUTS, largest_moves
+
+TABLES = {
+    "binary": table_of(INPUTS),
+    "multiclass": table_of(INPUTS, 4),
+    "regression": table_of(INPUTS, 0),
+    "categories": table_of({"ward": INPUTS["ward"]}),
+    "statistics": table_of(INPUTS, model="statistics"),
+    "statistics with means": table_of(INPUTS, model="statistics", baseline={}),
+    "statistics by group": table_of(INPUTS, model="statistics", baseline={"by": "ward"}),
+}
+TABLES |= {f"{name}, method 2": table.model_copy(update={"method": 2}) for name, table in TABLES.items()}
+TABLES["multiclass, solver 2"] = table_of(INPUTS, 4, method=2, solver=2)
+TABLES["log link"] = table_of(INPUTS, 0, method=2, link="log")
+TABLES["exposure"] = table_of(INPUTS, 0, method=2, link="log", exposure_column="free")
+
+
+def learner_of(name, noise_sd=2.0):
+    return learner_for(Study(TABLES[name], 1 if name.startswith("statistics") else 4, 2000, noise_sd))
+
+
+@pytest.mark.parametrize(
+    "probes", [6, pytest.param(24, marks=pytest.mark.lengthy), pytest.param(100, marks=pytest.mark.slow)]
+)
+@pytest.mark.parametrize("name", TABLES)
+def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
+    moves = largest_moves(learner_of(name), probes)
+    assert (moves <= 1).all(), moves
+    closest = 0.2 if TABLES[name].has_log_link else 0.6  # few rows reach its caps; test_amounts.py has those that do
+    assert (moves > closest).all(), "the probes come close to the bound, so the test could see a breach"
+
+
+@pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])
+def test_the_same_search_finds_a_breach_when_rows_are_not_scaled(name, monkeypatch):
+    monkeypatch.setattr(fit_sums.Design, "lengths", property(lambda design: np.ones(design._rows)))
+    assert largest_moves(learner_of(name), 6).max() > 1.5
+
+
+@pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])
+def test_a_sum_is_the_sum_of_its_rows_taken_one_by_one(name):
+    learner, generator = learner_of(name), np.random.default_rng(1)
+    rows = made_up_rows(learner.study.table, 12, generator, extreme=0.2)
+    singles = [rows.take(slice(index, index + 1)) for index in range(len(rows))]
+    for round_, honest in enumerate(honest_states(learner, made_up_rows(learner.study.table, 300, generator))):
+        state = hostile_state(honest, generator)
+        apart = sum(learner.row_sum(round_, state, Split(each, each)) for each in singles)
+        assert np.linalg.norm(learner.row_sum(round_, state, Split(rows, rows)) - apart) < 1e-9
+
+
+def test_training_rounds_read_no_held_out_row_and_evaluation_rounds_no_training_row():
+    learner, generator = learner_of("binary"), np.random.default_rng(2)
+    rows = made_up_rows(learner.study.table, 300, generator)
+    none = rows.take(slice(0))
+    for round_, (planned, state) in enumerate(zip(learner.plan, honest_states(learner, rows), strict=True)):
+        assert learner.row_sum(round_, state, Split(rows, none)).any() != planned.held_out
+        assert learner.row_sum(round_, state, Split(none, rows)).any() == planned.held_out
+
+
+@pytest.mark.parametrize("change", [{"fit.weights": np.zeros(1)}, {"extra": np.zeros(1)}])
+def test_a_model_with_other_tensors_is_refused_before_any_row_is_read(change):
+    learner = learner_of("binary")
+    with pytest.raises(InvalidTensorFile, match=next(iter(change))):
+        learner.row_sum(0, {**learner.initial_state(), **change}, None)
+
+
+@pytest.mark.parametrize("noise_sd", [0.0, 2.0])
+@pytest.mark.parametrize("name", TABLES)
+def test_no_total_that_a_client_can_send_stops_the_parent(name, noise_sd):
+    learner, generator = learner_of(name, noise_sd), np.random.default_rng(3)
+    for scale in (0.0, 1.0, 1e4, 1e150):
+        state = learner.initial_state()
+        for round_, planned in enumerate(learner.plan):
+            values = scale * generator.normal(size=planned.size)
+            state = learner.advance(round_, state, Total(values, learner.study.noise_at(planned.share)))
+        assert all(np.isfinite(tensor).all() for tensor in state.values())

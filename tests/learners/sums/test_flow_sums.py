@@ -1,0 +1,59 @@
+"""In every kind of exact study, each row of the files is in exactly one line of the flow."""
+
+import tempfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+
+from fedbucket.learners.kinds import kind_of
+from fedbucket.report.reader import read_findings
+from tests.support.data.tables import NUMERIC, TableFederation, schema, table_settings
+
+COLUMNS = {"age": NUMERIC, "ph": NUMERIC, "ward": {"kind": "category", "levels": ["a", "b"]}}
+SURVIVAL = {"version": 2, "time": "age", "event": "1", "grid": [50.0, 90.0], "group": "ward"}
+SCORE = {"link": "log", "coefficients": {"ph": -1.0, "ward": {"b": 0.5}}}
+STUDIES = {
+    "additive": {"holdout": "inputs"},
+    "trees": {"model": "trees", "holdout": "inputs"},
+    "glm": {"model": "glm", "glm": {"version": 2, "family": "binomial", "inputs": ["log(ph)", "ward"], "ridge": 1.0}},
+    "cox": {"model": "survival", "survival": SURVIVAL | {"ridge": 1.0}},
+    "curves": {"model": "survival", "survival": SURVIVAL | {"inputs": []}},
+    "statistics": {"model": "statistics", "per_site": True, "baseline": {"by": "ward"}},
+    "counts": {"model": "counts", "outcome_required": False},
+    "column": {"model": "validation", "per_site": True, "validation": {"column": "ph", "by": "ward"}},
+    "score": {"model": "validation", "validation": {"score": SCORE, "time": "age", "horizon": 60.0}},
+}
+CELLS = [
+    ["p1", "p2", "p3", ""],
+    ["40", "70", "90", "10", "-1", ""],
+    ["0.3", "0", "-2", "55", "x", ""],
+    ["a", "b", "other", ""],
+    ["0", "1", "unknown", ""],
+]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("name", STUDIES)
+@settings(max_examples=2, deadline=None, phases=[Phase.generate])
+@given(seed=st.integers(0, 1000))
+def test_the_flow_adds_up_to_the_rows_in_the_files(name, seed):
+    table = schema(COLUMNS, method=2, include={"age": {"at_least": 18.0}}, person="id", **STUDIES[name])
+    rounds = 2 if name in ("additive", "trees", "glm", "cox") else 1
+    study, draw = table_settings("ab", rounds, privacy={"mechanism": "none"}, table=table), np.random.default_rng(seed)
+    usual = [f"q{row},{draw.integers(20, 90)},{draw.random():.3f},{'ab'[row % 2]},{row % 3 % 2}" for row in range(150)]
+    awkward = [[draw.choice(cells) for cells in CELLS] for _ in range(100)]
+    with tempfile.TemporaryDirectory() as folder:
+        federation = TableFederation(Path(folder), study, rows=0)
+        for file, own in zip(federation.files.values(), (usual, usual[:5]), strict=True):
+            lines = [",".join(row) for row in awkward if any(row)]
+            file.write_text("\n".join(["id,age,ph,ward,y", *own, *lines]) + "\n")
+        federation.start().run()
+    fields = kind_of(study).read_results(federation.parent_bucket, study.total_rounds)
+    total = 155 + 2 * len(lines)
+    assert sum(each["value"] for each in fields["row_flow"]["counts"].values()) == pytest.approx(total)
+    first, *later = read_findings(study, fields).flow.stages
+    assert first.count == str(total)
+    assert all(reason.endswith(")") for stage in (first, *later) for reason, _ in stage.leaving if "Held" not in reason)

@@ -1,0 +1,134 @@
+"""`min_rows` counts persons, holds for every group of an exact study, and never changes a sum."""
+
+import numpy as np
+import pytest
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.settings import Agreement, ClientSettings
+from fedbucket.exchange.sums import SUM
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.site import SiteAccess
+from fedbucket.operations.start import first_table_model
+from fedbucket.operations.table_check import check_table, describe_findings
+from fedbucket.tables.fitness import assess
+from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_settings
+
+INPUTS = {"age": NUMERIC, "days": NUMERIC, "ward": {"kind": "category", "levels": ["a", "b", "c", "empty"]}}
+STUDIES = {
+    "baseline groups": {"model": "statistics", "baseline": {"by": "ward"}},
+    "baseline levels": {"model": "statistics"},
+    "validation groups": {"model": "validation", "validation": {"column": "age", "by": "ward"}},
+    "survival curves": {
+        "model": "survival",
+        "survival": {"version": 2, "time": "days", "event": "1", "grid": [5.0], "group": "ward", "inputs": []},
+    },
+    "regression levels": {"model": "glm", "glm": {"family": "binomial"}},
+}
+
+
+def open_site(folder, persons_in_c, min_rows, privacy=None, **table):
+    """Return a site with 30 persons in each of two wards, and some with 25 visits each in a third."""
+    rows = [f"p{n},0.{n + 10},{1 + n % 7},{'ab'[n % 2]},{n // 2 % 2}" for n in range(60)]
+    rows += [f"q{n},0.5,3,c,{n % 2}" for n in range(persons_in_c)] * 25
+    (folder / "rows.csv").write_text("\n".join(["id,age,days,ward,y", *rows]))
+    study = table_settings(
+        table=schema(INPUTS, method=2, person="id", **table),
+        privacy=privacy or {"mechanism": "none"},
+        rounds=8 if table["model"] == "glm" else 1,
+    )
+    client = ClientSettings(id="a", data="rows.csv", min_rows=min_rows)
+    return kind_of(study).open_site(SiteAccess(client, folder))
+
+
+def send(site, round_=0, began_earlier=False):
+    study, agreement = site.settings, Agreement(federation="study", task="table")
+    assignment = Assignment(agreement, study, round_, first_table_model(study), None, None, False, began_earlier)
+    return site.update(assignment).difference[SUM]
+
+
+@pytest.mark.parametrize("table", STUDIES.values(), ids=STUDIES)
+def test_a_group_with_too_few_persons_stops_every_round(tmp_path, table):
+    site = open_site(tmp_path, 4, 5, **table)
+    for round_ in range(site.settings.total_rounds):
+        with pytest.raises(TaskError, match="ward = 'c'"):
+            send(site, round_)
+
+
+@pytest.mark.parametrize("table", STUDIES.values(), ids=STUDIES)
+@pytest.mark.parametrize("persons_in_c", [0, 5])
+def test_empty_and_large_enough_groups_get_the_unaltered_sum(tmp_path, table, persons_in_c):
+    with_minimum, without = (send(open_site(tmp_path, persons_in_c, least, **table)) for least in (5, None))
+    np.testing.assert_array_equal(with_minimum, without)
+
+
+def test_the_visits_of_one_patient_do_not_meet_the_minimum(tmp_path):
+    site = open_site(tmp_path, 1, 20, model="counts", include={"ward": {"one_of": ["c"]}})
+    with pytest.raises(TaskError, match=r"one\sperson"):
+        send(site, began_earlier=True)
+
+
+@pytest.mark.parametrize(("min_rows", "fits"), [(None, True), (3, True), (4, False)])
+def test_the_review_shows_the_smallest_cell_and_refuses_it_below_the_minimum(tmp_path, min_rows, fits):
+    site = open_site(tmp_path, 3, min_rows, **STUDIES["baseline groups"])
+    findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
+    assert findings["smallest_cell"] == {"name": "ward = 'c' and y = '1'", "size": 1, "unit": "person"}
+    assert "person with ward = 'c'" in "\n".join(describe_findings(findings, "rows.csv"))
+    assert findings["fits"] == fits
+
+
+def test_a_study_that_an_earlier_version_began_is_finished(tmp_path):
+    assert send(open_site(tmp_path, 1, 5, **STUDIES["baseline groups"]), began_earlier=True).any()
+
+
+def test_a_private_study_has_no_minimum(tmp_path):
+    assert send(open_site(tmp_path, 1, 5, PRIVACY, **STUDIES["baseline groups"])).any()
+
+
+def test_a_high_minimum_does_not_rule_out_a_regression_on_a_category(tmp_path):
+    assert send(open_site(tmp_path, 0, 50, **STUDIES["regression levels"])).any()
+
+
+@pytest.mark.parametrize(("declared", "as_declared"), [(70, True), (20, False)])
+def test_an_exact_study_with_a_person_column_accepts_a_declared_count_of_persons(tmp_path, declared, as_declared):
+    site = open_site(tmp_path, 10, 5, **STUDIES["baseline groups"])
+    settings = table_settings(
+        table=site.table.model_dump(mode="json"), privacy={"mechanism": "none"}, examples=declared, rounds=1
+    )
+    findings = check_table(assess(site.source, site.table), site.access.client, settings, site)
+    assert findings["as_declared"] == as_declared
+    assert "belong to one person" not in "\n".join(describe_findings(findings, "rows.csv"))
+
+
+def open_without_person(folder, rows, table, person=None):
+    (folder / "rows.csv").write_text("\n".join(["id,age,days,ward,y", *rows]))
+    study = table_settings(table=schema(INPUTS, method=2, **table), privacy={"mechanism": "none"}, rounds=1)
+    client = ClientSettings(id="a", data="rows.csv", min_rows=5, person=person)
+    return kind_of(study).open_site(SiteAccess(client, folder))
+
+
+@pytest.mark.parametrize("table", [{"model": "counts"}, {"model": "additive"}, STUDIES["baseline groups"]])
+def test_the_members_own_person_column_counts_although_the_study_names_none(tmp_path, table):
+    def open_with(identifiers, person="id"):
+        rows = [f"{identifier},0.{n},3,a,{n % 2}" for identifier in identifiers for n in range(20)]
+        return open_without_person(tmp_path, rows, table, person)
+
+    with pytest.raises(TaskError, match=r"four\spersons"):
+        send(open_with([*"pqrs", ""]))
+    np.testing.assert_array_equal(send(open_with("pqrst")), send(open_with("pqrst", person=None)))
+
+
+@pytest.mark.parametrize(("measured", "fits"), [(0, True), (1, False), (5, True)])
+def test_the_minimum_covers_those_who_have_a_value_in_each_group(tmp_path, measured, fits):
+    rows = [f"{n},0.5,{3 if n < 20 + measured else ''},{'ab'[n // 20]},{n % 2}" for n in range(40)]
+    site = open_without_person(tmp_path, rows, STUDIES["baseline groups"])
+    assert check_table(assess(site.source, site.table), site.access.client, site.settings, site).fits == fits
+    if not fits:
+        with pytest.raises(TaskError, match="ward = 'b' and a value in days"):
+            send(site)
+
+
+def test_a_crossed_cell_below_the_minimum_is_a_warning(tmp_path):
+    site = open_site(tmp_path, 5, 5, **STUDIES["baseline groups"])
+    findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
+    assert [notice.code for notice in findings.notices] == ["small-crossed-cell"]

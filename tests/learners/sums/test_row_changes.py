@@ -1,0 +1,95 @@
+"""A table that is refreshed during the fit gets a warning, and noise or an absence does not."""
+
+import numpy as np
+import pytest
+
+from fedbucket.exchange import keys
+from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.exchange.sums import Total
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.sums.plans import learner_of
+from fedbucket.learners.sums.row_changes import counts_differ, list_compared_models
+from fedbucket.learners.sums.row_flow import FATES
+from fedbucket.report.bucket import read_bucket
+from fedbucket.report.reader import read_result
+from tests.support.data.tables import PATIENTS, PRIVACY, TableFederation, patients, schema, table_settings, write_csv
+from tests.support.federations.sum_rounds import NO_PRIVACY, run_with_absences
+
+MODELS = {"additive": {}, "glm": {"model": "glm", "glm": {"family": "binomial", "version": 2}}}
+
+
+def list_codes(*arguments, **options):
+    return [notice.code for notice in run_study(*arguments, **options).notices]
+
+
+def run_study(folder, model, privacy, rows=1000, at=-2, absent="", masked=False):
+    """Return a study's result. At the fitting round `at`, site a gets `rows` and `absent` misses it."""
+    table = schema(PATIENTS, method=2, **MODELS[model])
+    settings = table_settings(rounds=8, quorum=2 + masked, masked=masked, table=table, privacy=privacy)
+    federation = TableFederation(folder, settings)
+    changed = [each for each, planned in enumerate(learner_of(settings).plan) if planned.kind == "fit"][at]
+
+    def refresh(round_):
+        if round_ != changed:
+            return ""
+        write_csv(federation.files["a"], settings.table, patients(rows, np.random.default_rng(0)))
+        return absent
+
+    run_with_absences(federation, refresh)
+    return read_result(*read_bucket(federation.parent_bucket, "study"))
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("model", MODELS)
+@pytest.mark.parametrize(
+    ("privacy", "rows", "at", "masked"),
+    [(NO_PRIVACY, 1000, 1, True), (NO_PRIVACY, 900, -1, False), (PRIVACY, 1000, 4, True), (PRIVACY, 2000, 4, False)],
+)
+def test_a_result_warns_once_if_a_table_changed_its_size(tmp_path, model, privacy, rows, at, masked):
+    assert list_codes(tmp_path, model, privacy, rows, at, masked=masked).count("changed-rows") == (rows != 1000)
+
+
+@pytest.mark.lengthy
+def test_a_fit_that_fails_after_a_late_refresh_names_that_cause(tmp_path):
+    result = run_study(tmp_path, "glm", NO_PRIVACY, 900, at=-1)
+    assert any("If a table changed in the last rounds" in warning for warning in result.warnings)
+
+
+@pytest.mark.lengthy
+def test_one_more_row_shows_in_an_exact_fit(tmp_path):
+    assert "changed-rows" in list_codes(tmp_path, "glm", NO_PRIVACY, 1001, at=1)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("privacy", [PRIVACY, NO_PRIVACY])
+def test_an_absence_has_only_its_own_warning(tmp_path, privacy):
+    codes = list_codes(tmp_path, "additive", privacy, absent="b")
+    assert "missing-sites" in codes
+    assert "changed-rows" not in codes
+
+
+@pytest.mark.lengthy
+def test_a_result_opens_without_the_earlier_models(tmp_path):
+    settings = table_settings(table=schema(PATIENTS, method=2))
+    store, kind = TableFederation(tmp_path, settings).run().parent_bucket, kind_of(settings)
+    key, archive = str(keys.Model("study", settings.total_rounds)), MemoryStore(lambda: 0.0)
+    archive.create(key, store.read(key))
+    results = kind.read_results(archive, settings.total_rounds)
+    assert results == kind.read_results(store, settings.total_rounds)
+    assert results["row_flow"]["rows_changed"] is None
+
+
+@pytest.mark.parametrize(("shift", "alarms"), [(0, 0), (6, 300)])
+def test_noise_alone_gives_no_warning_and_a_shift_halfway_does(shift, alarms):
+    learner = learner_of(table_settings(rounds=12, table=schema(PATIENTS, method=2)))
+    fits = [each for each, planned in enumerate(learner.plan) if planned.kind == "fit"]
+    compared, random, found = list_compared_models(learner.plan, len(learner.plan)), np.random.default_rng(0), 0
+    initial = learner.initial_state()
+    for _ in range(300):
+        states = {fits[0]: initial}
+        for round_ in fits:
+            counts = random.standard_normal(len(FATES))
+            counts[-1] += shift * (round_ > fits[5])
+            states[round_ + 1] = learner.step(round_, states[round_], Total(5 * counts, 5.0))
+        found += any(counts_differ(states[model], states[fits[-1] + 1]) for model in compared)
+    assert found == alarms

@@ -1,0 +1,109 @@
+"""A task of several files: what its digest covers, how it imports, and where it is installed and packaged."""
+
+import shutil
+import sys
+from zipfile import ZipFile
+
+import pytest
+
+from fedbucket.client.studies.tasks import list_approvable_files, list_task_files
+from fedbucket.cloud.member_package import add_tasks, build_package
+from fedbucket.cloud.packaging import package
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.errors import RunStopped, SettingsError, TaskError
+from fedbucket.learners.arrays.task import load_array_task
+from fedbucket.learners.kinds import task_needs_torch
+from fedbucket.local.preflight import refuse_differing_copies
+from tests.support.learners.task_projects import PROJECT, digest, write
+
+
+def test_a_task_of_one_file_keeps_its_digest_whatever_lies_beside_it(tmp_path):
+    code = "import numpy, fedbucket, data\n"
+    beside = {"other.py": "", "requirements.txt": "numpy", "fedbucket/__init__.py": "", "data/a.csv": ""}
+    assert digest(write(tmp_path, {"numpy.py": code} | beside) / "numpy.py") == sha256(code.encode())
+
+
+@pytest.mark.parametrize("name", PROJECT)
+@pytest.mark.parametrize("form", ["", "task.py"])
+def test_a_change_in_any_module_changes_the_digest_and_is_not_run(tmp_path, name, form):
+    approved = digest(write(tmp_path) / form)
+    write(tmp_path, {name: PROJECT[name] + "raise SystemExit\n"})
+    with pytest.raises(TaskError, match="was not run"):
+        load_array_task(tmp_path / form, approved_sha256=approved)
+
+
+def test_a_folder_covers_all_modules_and_the_requirements_but_no_data_or_environment(tmp_path):
+    before = digest(write(tmp_path))
+    write(tmp_path, {"data/a.csv": "1", "env/pyvenv.cfg": "", "env/site.py": "", ".git/hook.py": "", "._nets.py": ""})
+    assert digest(tmp_path) == digest(tmp_path / "task.py") == before
+    later = [digest(write(tmp_path, {name: "x"})) for name in ("requirements.txt", "plugins/unused.py")]
+    assert len({before, *later}) == 3
+
+
+def test_two_tasks_each_run_the_modules_that_were_read_and_not_those_on_the_path(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(write(tmp_path / "stray", nets="SCALE = 7"))
+    first, second = (load_array_task(write(tmp_path / f"v{n}", nets=f"SCALE = {n}") / "task.py") for n in (1, 2))
+    write(tmp_path / "v1", nets="SCALE = 9")
+    assert (first.module.train(), second.module.train(), first.module.initial_weights()) == (1, 2, 6)
+    assert not {"nets", "lib", "task"} & sys.modules.keys()
+
+
+def test_a_folder_imports_by_computed_names_and_a_library_precedes_a_plain_folder(tmp_path):
+    more = "import importlib.metadata\nzoo = importlib.import_module('zoo.' + 'big')\nimportlib.metadata.version\n"
+    write(tmp_path, PROJECT | {"zoo/big.py": "N = 5", "json/make.py": ""}, task=PROJECT["task.py"] + more)
+    module = load_array_task(tmp_path).module
+    assert (module.zoo.N, module.json.loads("1"), task_needs_torch(tmp_path)) == (5, 1, False)
+
+
+def test_an_error_names_the_line_of_the_helper(tmp_path):
+    with pytest.raises(TaskError, match=r"ZeroDivisionError.*\(sizes.py, line 2\)"):
+        load_array_task(write(tmp_path, PROJECT | {"lib/sizes.py": "\n1 / 0"}))
+
+
+def test_a_study_that_names_the_main_module_alone_still_runs_and_nothing_beside_it_does(tmp_path):
+    code = "def initial_weights(): pass\ndef train(): import nets\n"
+    write(tmp_path / "tasks", task=code)
+    path = tmp_path / list_task_files(tmp_path)[sha256(code.encode())]
+    with pytest.raises(ModuleNotFoundError):
+        load_array_task(path, approved_sha256=sha256(code.encode())).module.train()
+
+
+@pytest.mark.parametrize("place", ["tasks", "tasks/any name"])
+@pytest.mark.parametrize("form", ["", "task.py"])
+def test_a_member_has_a_task_only_with_the_same_modules(tmp_path, place, form):
+    approved = digest(write(tmp_path / "parent", PROJECT | {"requirements.txt": "einops"}) / form)
+    member = tmp_path / "member"
+    shutil.copytree(tmp_path / "parent", member / place)
+    assert load_array_task(member / list_task_files(member)[approved], None, approved).module.train() == 1
+    write(member / place, nets="SCALE = -1")
+    assert approved not in list_task_files(member)
+
+
+@pytest.mark.parametrize("in_root", [False, True])
+@pytest.mark.parametrize("form", ["", "task.py"])
+def test_a_package_has_the_task_with_its_digest_and_no_data(tmp_path, form, in_root):
+    task = write(tmp_path / "project", PROJECT | {"requirements.txt": "einops==0.8.1", "rows.csv": "1"}) / form
+    if in_root:
+        add_tasks(tmp_path, [task], None)
+        build_package(tmp_path, "gcp", None, print)
+    else:
+        package("gcp", tmp_path / "dist", [task])
+    with ZipFile(tmp_path / "dist/gcp-client.zip") as archive:
+        archive.extractall(function := tmp_path / "function")
+    path = function / list_approvable_files(function)[digest(task)]
+    assert load_array_task(path, None, digest(task)).module.initial_weights() == 6
+    assert ("einops==0.8.1" in (function / "requirements.txt").read_text()) == task.is_dir()
+    assert not list(function.rglob("*.csv"))
+
+
+def test_a_package_refuses_two_versions_of_a_helper(tmp_path):
+    first, second = write(tmp_path / "a"), write(tmp_path / "b", other="import nets", nets="SCALE = 2")
+    with pytest.raises(SettingsError, match=r"nets\.py: more than one"):
+        package("gcp", tmp_path / "dist", [first / "task.py", second / "other.py"])
+
+
+def test_a_local_run_refuses_clients_whose_helpers_differ(tmp_path):
+    tasks = {"a": write(tmp_path / "a"), "b": write(tmp_path / "b") / "task.py"}
+    refuse_differing_copies(tasks)
+    with pytest.raises(RunStopped, match=r"c: .* that of a in nets\.py"):
+        refuse_differing_copies(tasks | {"c": write(tmp_path / "c", nets="SCALE = -1")})

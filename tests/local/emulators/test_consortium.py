@@ -1,0 +1,65 @@
+"""Studies of two tables on running functions, approved in Azure without access to the parent in Google Cloud."""
+
+import json
+import shutil
+import tomllib
+
+import pytest
+
+import emulation
+from emulation.consortium import MEMBERS, STUDIES, Subject, run_consortium
+from fedbucket.client.data import with_any_names
+from fedbucket.exchange.errors import RunStopped
+from fedbucket.exchange.stores import open_store
+from tests.support.studies.member_folders import run
+
+
+@pytest.mark.lengthy
+@pytest.mark.skipif(emulation.find_azurite() is None, reason="Azurite is not installed: make azurite")
+def test_a_second_study_needs_no_restart_and_its_approvers_no_access_to_the_parents_bucket(tmp_path):
+    studies = STUDIES | {"readmission": f"{STUDIES['readmission']} --statistics --set privacy.epsilon=4"}  # few rounds
+    outcome = run_consortium(tmp_path / "run", studies)
+    assert {study: each.reason for study, each in outcome.endings.items()} == dict.fromkeys(STUDIES, "rounds")
+    assert len({each.sha256 for each in outcome.endings.values()}) == 3
+    assert (outcome.processes, outcome.refused_requests, outcome.masking_keys_left) == (6, [], 0)
+    for client in MEMBERS:
+        log = (tmp_path / "run" / client / "functions.log").read_text()
+        for event in ("approval_waiting", "study_closed"):
+            assert log.count(json.dumps({"event_type": event})[1:-1]) >= 3, (client, event)
+
+
+@pytest.mark.lengthy
+@pytest.mark.skipif(emulation.find_azurite() is None, reason="Azurite is not installed: make azurite")
+def test_an_image_study_runs_in_the_functions_of_both_clouds_with_the_encoder_from_their_buckets(tmp_path):
+    pytest.importorskip("transformers")
+    from tests.support.learners.tiny_encoders import save_encoder, write_images
+
+    encoder = save_encoder(tmp_path / "encoder", "image")
+    write_images(tmp_path / "pilot", 30, seed=9)
+    run("new", tmp_path / "skin", "--images", "--encoder", encoder, "--from", tmp_path / "pilot")
+    draft = tomllib.loads((tmp_path / "skin/federation.toml").read_text()) | {"rounds": 1}
+    files = {path.name: path.read_bytes() for path in encoder.iterdir() if path.is_file()}
+    shutil.rmtree(encoder)
+
+    def upload(bucket, seed):
+        store = with_any_names(open_store(bucket))
+        for path in write_images(tmp_path / str(seed), 30, seed):
+            store.create(f"skin/{path.parent.name}/Läsion ({path.stem}).png", path.read_bytes())
+        for name, content in files.items():
+            store.create(f"models/{name}", content)
+        return {"data": f"{bucket}/skin/", "encoder": f"{bucket}/models"}
+
+    studies = {"skin": "federation.toml --purpose 'Classify lesions' --secure-aggregation"}
+    outcome = run_consortium(tmp_path / "run", studies, Subject(draft, upload, encoders=True))
+    assert outcome.endings["skin"].reason == "rounds"
+    for client in MEMBERS:
+        outline = [path.stat().st_size for path in (tmp_path / "run" / client / "data").rglob("*.png")]
+        assert not any(outline), "the functions kept no image; a sweep may have deleted the empty outline too"
+        assert "no usable" not in (tmp_path / "run" / client / "functions.log").read_text()
+
+
+def test_a_folder_with_other_files_is_not_removed(tmp_path):
+    (tmp_path / "notes.txt").touch()
+    with pytest.raises(RunStopped, match="--out"):
+        run_consortium(tmp_path)
+    assert (tmp_path / "notes.txt").exists()

@@ -1,0 +1,141 @@
+"""`fedbucket emulate`, besides the tutorial that tests/installation follows."""
+
+import json
+import os
+import signal
+import sys
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+import fedbucket
+from fedbucket.deployment.sites import open_site
+from fedbucket.emulators import azure_tools
+from fedbucket.emulators.hosts.ports import free_port
+from fedbucket.emulators.local_cloud import LocalCloud
+from fedbucket.emulators.run_folder import EmulatedRun, claim_folder
+from fedbucket.exchange.errors import RunStopped, StoreError
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.stores import open_store
+from fedbucket.learners.site import SiteAccess
+from fedbucket.runs.folder import read_folder
+from tests.support.checkout import ROOT
+from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
+from tests.support.federations.connected import create, must, shifted
+from tests.support.patience import PATIENCE
+from tests.support.servers.emulating import Emulating
+from tests.support.studies.member_folders import run
+
+EMULATE = [sys.executable, "-m", "fedbucket", "emulate"]
+
+
+def score_as_deployed(folder, emulated):
+    """Return the AUC on the rows that the secret key in the ledger of the client "a" holds out."""
+    access = SiteAccess(folder.clients["a"], folder.client_folder, state=emulated.state("a"))
+    site = open_site(read_settings(emulated.parent, "study"), access, None)
+    return site.score(site.open_model(emulated.model.read_bytes())).metrics["auc"]
+
+
+@pytest.mark.lengthy
+def test_a_rejection_has_its_line_and_an_early_stop_keeps_the_uploads(tmp_path, monkeypatch):
+    create(tmp_path)
+    behind_proxy = os.environ | {"http_proxy": f"http://127.0.0.1:{free_port()}", "no_proxy": ""}
+    with Emulating([*EMULATE, "loop/federation.toml"], tmp_path, behind_proxy) as emulator:
+        emulator.wait_for("model 0 written")
+        monkeypatch.setenv("STORAGE_EMULATOR_HOST", emulator.output.partition("_HOST=")[2].split()[0])
+        open_store("gs://fedbucket-emulator").create("loop/updates/north/000000.safetensors", b"no weights")
+        emulator.wait_for("round 1/2: upload of north rejected, not-safetensors")
+        second = run("emulate", tmp_path / "loop/federation.toml", "--out", tmp_path / "runs/loop")
+        assert "another process" in second.stderr
+        assert "only when it ends" in " ".join(run("status", tmp_path / "runs/loop").stderr.split())
+        assert emulator.stop(signal.SIGTERM) == 130
+    assert "north rejected" in must("status", tmp_path / "runs/loop")
+
+
+@pytest.mark.lengthy
+def test_early_stopping_of_scripts_saves_the_best_model(tmp_path, monkeypatch):
+    create(tmp_path, "--share-metrics", "--rounds", 5)
+    settings = tmp_path / "loop/federation.toml"
+    settings.write_text(settings.read_text() + "\n[stop]\npatience = 1\n")
+    with Emulating([*EMULATE, settings], tmp_path, os.environ) as emulator:
+        emulator.wait_for("model 0 written")
+        monkeypatch.setenv("STORAGE_EMULATOR_HOST", emulator.output.partition("_HOST=")[2].split()[0])
+        sites = [fedbucket.connect(file, quiet=True) for file in tmp_path.glob("runs/loop/clients/*.toml")]
+        for accuracy in (0.5, 0.9, 0.6):
+            for site in sites:
+                round_ = next(site.rounds(PATIENCE))
+                round_.submit(shifted(round_.weights, 1), metrics={"accuracy": accuracy})
+        emulator.wait_for("The run is saved")
+        assert emulator.stop(signal.SIGTERM) == 0
+    assert "best.safetensors, after round 1" in emulator.output
+    assert load_file(tmp_path / "runs/loop/best.safetensors")["scale"] == 2
+
+
+@pytest.mark.lengthy
+def test_a_killed_emulator_leaves_no_process(tmp_path):
+    create(tmp_path)
+    with Emulating([*EMULATE, "loop/federation.toml"], tmp_path, os.environ | {"TMPDIR": str(tmp_path)}) as emulator:
+        emulator.wait_for("model 0 written")
+        assert len(emulator.list_processes()) > 3
+        assert emulator.stop(signal.SIGKILL) == -signal.SIGKILL
+
+
+@pytest.mark.lengthy
+def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
+    generator, scratch = np.random.default_rng(0), tmp_path / "scratch"
+    files = [write_csv(tmp_path / name, table_of(PATIENTS), patients(1500, generator)) for name in ("a.csv", "b é.csv")]
+    must("new", tmp_path / "study", "--from", *files)
+    settings = tmp_path / "study/federation.toml"
+    settings.write_text(settings.read_text().replace("rounds = 15", "rounds = 3"))
+    scratch.mkdir()
+    with Emulating(
+        [*EMULATE, settings, "--until-finished"], tmp_path, os.environ | {"TMPDIR": str(scratch)}
+    ) as emulator:
+        emulator.process.wait(PATIENCE)
+        assert emulator.stop() == 0, emulator.output
+    scored = json.loads((tmp_path / "runs/study/comparison.json").read_text())["federated"]["a"]["metrics"]["auc"]
+    assert scored > 0.6
+    assert scored == pytest.approx(score_as_deployed(read_folder(settings), EmulatedRun(tmp_path / "runs/study")))
+    assert " 0 bad" in must("verify", tmp_path / "runs/study")
+    assert [path for path in scratch.rglob("*") if path.is_file()] == []
+
+
+def test_the_notices_of_a_study_are_shown_before_it_is_emulated(tmp_path):
+    create(tmp_path, "--epsilon", 50)
+    said = []
+    LocalCloud(read_folder(tmp_path / "loop/federation.toml"), "gcp", EmulatedRun(tmp_path / "run"), None, said.append)
+    assert "warning: ε = 50 is a weak guarantee." in said
+
+
+def test_an_earlier_run_is_kept_and_a_users_own_folder_is_left_alone(tmp_path):
+    emulated = EmulatedRun(tmp_path / "run")
+    with claim_folder(emulated, keep_earlier=True):
+        emulated.parent.create("key", b"first")
+    with claim_folder(emulated, keep_earlier=True) as earlier:
+        assert EmulatedRun(earlier).parent.read("key") == b"first"
+        assert list(emulated.parent.list("")) == []
+    (tmp_path / "logs").mkdir()
+    with pytest.raises(RunStopped, match="--out"), claim_folder(EmulatedRun(tmp_path), keep_earlier=False):
+        pass
+
+
+def test_the_azure_option_names_what_it_lacks_with_the_commands(tmp_path, monkeypatch):
+    create(tmp_path)
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setitem(sys.modules, "azure_functions_runtime", None)
+    error = run("emulate", tmp_path / "loop/federation.toml", "--cloud", "azure", "--out", tmp_path / "run").stderr
+    for command in ("install nodejs", "npm install --prefix", "pip install --no-deps"):
+        assert command in error
+    assert set(azure_tools.RUNTIME_PINS) <= set((ROOT / "constraints.txt").read_text().split())
+    assert f"AZURITE_VERSION := {azure_tools.AZURITE_VERSION}" in (ROOT / "Makefile").read_text()
+
+
+@pytest.mark.parametrize("url", ["gs://fedbucket-emulator", "az://emulator/fedbucket-emulator"])
+def test_without_its_environment_the_emulated_bucket_is_not_sought_in_a_real_cloud(monkeypatch, url):
+    for name in ("STORAGE_EMULATOR_HOST", "AZURE_STORAGE_CONNECTION_STRING"):
+        monkeypatch.delenv(name, raising=False)
+    for store in ("gcs.GcsStore", "azure.AzureStore"):
+        monkeypatch.setattr(f"fedbucket.exchange.stores.{store}", None)
+    with pytest.raises(StoreError, match=r"environment\.sh"):
+        open_store(url)

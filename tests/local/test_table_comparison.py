@@ -1,0 +1,74 @@
+"""A local run compares a table model with boosting, and marks its exact figures."""
+
+import io
+import json
+
+import docx
+import numpy as np
+import pytest
+
+import fedbucket
+from fedbucket.commands.results import results_in_words
+from fedbucket.report.reader import read_result
+from fedbucket.report.word import write_document
+from fedbucket.runs.folder import RunFolder
+from fedbucket.runs.journal import read_rounds
+from fedbucket.wording import metric
+from tests.support.learners.table_studies import cli
+
+pytestmark = pytest.mark.lengthy
+
+
+def run_crossed(folder, sizes, *options):
+    """Run a study of y = x₁·x₂, which trees learn and a sum of curves cannot."""
+    random, files = np.random.default_rng(0), [folder / f"{name}.csv" for name in ("test", *"abc"[: len(sizes)])]
+    for file, size in zip(files, (50, *sizes), strict=True):
+        x = random.uniform(-1, 1, (size, 2))
+        np.savetxt(file, np.column_stack([x, 500 + 100 * x.prod(axis=1)]), "%.3f", ",", header="u,v,y", comments="")
+    cli("new", folder / "study", *options, "--from", *files[1:])
+    (folder / "study/local.toml").write_text('test = "../test.csv"\nbaseline_train = { learning_rate = 1e-6 }')
+    cli("run", folder / "study/federation.toml", "--out", folder / "run", "--simulate", "--rounds", 2)
+    return RunFolder(folder / "run"), json.loads((folder / "run/summary.json").read_text())
+
+
+@pytest.fixture(scope="module")
+def crossed(tmp_path_factory):
+    return run_crossed(tmp_path_factory.mktemp("crossed"), (401, 302))
+
+
+def test_gains_are_judged_against_boosting_and_earlier_fields_keep_their_meaning(crossed):
+    run, summary = crossed
+    for row in summary["by_client"].values():
+        r2 = {model: metrics["r2"] for model, metrics in row["metrics"].items()}
+        assert row["best_alone_model"] == "boosting"
+        assert min(r2["best_alone"], r2["pooled_boosting"]) > 0.8 > 0.3 > r2["alone"]
+        assert row["gains"]["r2"]["gain"] == pytest.approx(r2["federated"] - r2["alone"])
+        assert row["gains_over_best_alone"]["r2"]["gain"] == pytest.approx(r2["federated"] - r2["alone_boosting"])
+    assert summary["metrics"]["pooled_boosting"]["r2"] > 0.8
+    tables = {table.name: table for table in read_result(summary, read_rounds(run.rounds)).list_tables()}
+    for row in tables["gain-by-site"].rows:
+        assert row.mark[0] == summary["by_client"][row.label]["gains_over_best_alone"]["r2"]["gain"]
+    assert "Pooled boosting" in run.report.read_text()
+
+
+def test_the_run_leads_with_what_it_measured_and_word_with_what_was_released(crossed):
+    run, summary = crossed
+    summary = summary | {"evaluation": {"withheld": "too few rows"}}
+    result, sites = read_result(summary, read_rounds(run.rounds)), summary["by_client"].values()
+    mean = np.average([row["metrics"]["federated"]["r2"] for row in sites], weights=[row["rows"] for row in sites])
+    assert metric("r2", mean) in str(result.answer)
+    assert "not covered by ε" in str(result.answer)
+    printed = results_in_words(run, summary)
+    assert "703 rows (exact, not covered by ε)" in printed
+    assert "not known" not in printed
+    assert "quality is not known" in docx.Document(io.BytesIO(write_document(result, "t"))).paragraphs[1].text
+    assert fedbucket.load(run.model).results["evaluation"] == crossed[1]["evaluation"]
+
+
+def test_a_pytorch_table_model_gets_the_same_baselines_beside_a_site_too_small_for_them(tmp_path):
+    _, summary = run_crossed(tmp_path, (400, 9), "--model", "linear")
+    large, small = summary["by_client"].values()
+    assert large["metrics"]["best_alone"]["r2"] > 0.8
+    assert large["gains_over_best_alone"]["r2"]["high"] < 0
+    assert summary["metrics"]["alone_boosting"]["a"]["r2"] > 0.8
+    assert small["metrics"]["best_alone"] == small["metrics"]["alone"]

@@ -1,0 +1,39 @@
+"""A federation whose clients share their noise says two ε wherever it says one."""
+
+import numpy as np
+import pytest
+
+from fedbucket.client.privacy.accounting import GaussianRelease, epsilon, epsilon_without_masks
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.exchange.model_file import PRIVACY, model_file, read_model_file
+from fedbucket.exchange.promise import epsilon_if_masks_fail, promise
+from fedbucket.exchange.weights import layout
+from tests.support.data.tables import table_settings
+from tests.support.federations.masked import masked_settings
+from tests.support.settings import PRIVATE, federation_settings
+
+TEN = [f"client-{number}" for number in range(10)]
+EXAMPLE = PRIVATE | {"unit": "example", "epsilon": 1.0}
+
+
+def test_if_masks_fail_one_share_of_the_noise_is_left() -> None:
+    settings = masked_settings(TEN, quorum=9, rounds=40, privacy=EXAMPLE)
+    unit = "(unit: one example, add-or-remove; δ = 1e-05)"
+    assert promise(settings) == f"ε = 1 {unit}; if secure aggregation fails, ε = 3.186 {unit}"
+    mechanism = mechanism_of(settings, TEN[0])
+    assert mechanism is not None
+    rounds = mechanism.events * settings.rounds
+    assert epsilon(rounds, 1e-5) == pytest.approx(1.0)
+    assert epsilon_without_masks(rounds, 1e-5) == pytest.approx(epsilon_if_masks_fail(settings))
+
+
+def test_without_masks_there_is_one_epsilon() -> None:
+    assert promise(federation_settings()) is None
+    assert promise(federation_settings(privacy=PRIVATE)) == "ε = 8 (unit: one client, replace-one; δ = 1e-05)"
+    assert epsilon_without_masks([GaussianRelease(4.0)], 1e-5) is None
+
+
+def test_a_model_file_keeps_its_stored_phrase_and_is_shown_with_the_current_one():
+    data = model_file(table_settings(masked=True, quorum=3), {"weights": np.zeros(1)}, {})
+    assert "; if masks fail, ε = " in layout.layout_of(data).metadata[PRIVACY]
+    assert "; if secure aggregation fails, ε = " in read_model_file(data, "model").privacy

@@ -1,0 +1,155 @@
+"""What the settings of secure aggregation promise, and what they refuse."""
+
+from itertools import combinations, combinations_with_replacement, product
+
+import numpy as np
+import pytest
+
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.masking.numbers import FixedPoint, fixed_point_of, largest_sum, noises, share_sd, threshold
+from fedbucket.exchange.noise import noise_sd
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.settings.secure_aggregation import SecureAggregation, honest_noises
+from tests.support.federations.masked import FIVE, masked_settings
+from tests.support.settings import PRIVATE, federation_settings
+
+TEN = [f"client-{number}" for number in range(10)]
+EXAMPLE = PRIVATE | {"unit": "example", "epsilon": 1.0}
+UNIFORM = {"name": "fedavg", "weights": "uniform"}
+
+
+@pytest.mark.parametrize(
+    ("clients", "quorum", "colluding", "expected"),
+    [(10, 9, 1, 8), (10, 8, 1, 7), (5, 4, 1, 3), (10, 7, 1, 5), (10, 6, 1, 2), (10, 10, 0, 10), (3, 3, 1, 2)],
+)
+def test_the_noises_that_are_in_every_sum(clients: int, quorum: int, colluding: int, expected: int) -> None:
+    t = SecureAggregation(colluding=colluding).best_threshold(clients, quorum)
+    assert honest_noises(clients, quorum, colluding, t) == expected
+
+
+def readable(clients: int, quorum: int, colluding: int, t: int) -> int:
+    """Return the fewest honest clients in a sum that a parent can read, over all ways to show clients other cohorts.
+
+    Each honest client answers once, for a cohort that lacks at most K − q clients. The sum over A can be read only if
+    t − f of the honest answers count each of A present, and t − f count each other honest client absent.
+    """
+    honest, needed = range(clients - colluding), t - colluding
+    lacking = [set(absent) for size in range(clients - quorum + 1) for absent in combinations(honest, size)]
+    fewest = len(honest)
+    for views in combinations_with_replacement(lacking, len(honest)):
+        absences = [sum(client in absent for absent in views) for client in honest]
+        inside = [len(honest) - count for count in absences if count < needed]
+        if inside and min(inside) >= needed:
+            fewest = min(fewest, len(inside))
+    return fewest
+
+
+@pytest.mark.parametrize("clients", range(3, 7))
+def test_no_parent_reads_a_sum_of_fewer_noises_than_promised(clients: int) -> None:
+    for colluding, quorum in product(range(2), range(2, clients + 1)):
+        secure = SecureAggregation(colluding=colluding)
+        if not list(secure.contradictions(clients, quorum)):
+            t = secure.best_threshold(clients, quorum)
+            assert honest_noises(clients, quorum, colluding, t) <= readable(clients, quorum, colluding, t)
+
+
+def test_clients_share_the_noise_and_the_step_is_fine_beside_it() -> None:
+    settings = masked_settings(TEN, quorum=9, privacy=EXAMPLE)
+    assert (noises(settings), threshold(settings)) == (8, 8)
+    assert share_sd(settings) == pytest.approx(noise_sd(settings, 1) / 8**0.5)
+    assert 64 <= share_sd(settings) / fixed_point_of(settings).step < 128
+    assert fixed_point_of(settings).dtype == "U32"
+
+
+def test_without_noise_words_are_wide_and_steps_finer_than_float32() -> None:
+    assert fixed_point_of(masked_settings()) == FixedPoint("U64", -32)
+
+
+def test_so_many_examples_that_a_sum_could_wrap_take_wide_words() -> None:
+    settings = masked_settings(privacy=EXAMPLE | {"epsilon": 1e12})
+    assert fixed_point_of(settings).dtype == "U64"
+
+
+def test_a_lattice_that_is_too_coarse_or_too_fine_is_refused_before_anything_is_charged() -> None:
+    fits = fixed_point_of(masked_settings(privacy=EXAMPLE)).exponent
+    finer = masked_settings(privacy=EXAMPLE, secure_aggregation={"colluding": 1, "lattice": fits - 2})
+    assert fixed_point_of(finer).exponent == fits - 2
+    for unfit in (fits + 1, -60, -2000):
+        settings = masked_settings(privacy=EXAMPLE, secure_aggregation={"colluding": 1, "lattice": unfit})
+        with pytest.raises(SettingsError, match=rf"lattice: expected from -\d+ to {fits}, got {unfit}"):
+            mechanism_of(settings, "alder")
+
+
+@pytest.mark.parametrize(
+    ("sections", "expectation"),
+    [
+        ({"strategy": {"name": "median"}}, "needs individual updates, which secure aggregation hides"),
+        ({"strategy": {"name": "trimmed-mean", "byzantine": 1}}, "needs individual updates"),
+        ({"round": {"max_update_norm": 1.0}}, "cannot be checked"),
+        ({"privacy": EXAMPLE, "strategy": {"name": "fedavg", "weights": "precision"}}, "needs individual updates"),
+        ({"privacy": EXAMPLE, "strategy": UNIFORM}, 'needs strategy.weights = "examples"'),
+        ({"privacy": PRIVATE}, 'needs strategy.weights = "uniform"'),
+        ({"privacy": EXAMPLE, "train": {"local_epochs": 2}}, "one step per round"),
+        ({"privacy": EXAMPLE | {"debias": "none"}}, 'debias = "exact"'),
+        (
+            {
+                "privacy": EXAMPLE | {"mechanism": "dp-sgd", "sampling_probability": 0.1},
+                "secure_aggregation": {"lattice": -20},
+            },
+            "lattice: applies to shared noise",
+        ),
+        ({"secure_aggregation": {"colluding": 3}}, "two cohorts of one round could be unmasked"),
+        ({"secure_aggregation": {"threshold": 5}}, "at most 4, the quorum"),
+    ],
+)
+def test_what_masks_cannot_do_is_refused_with_the_reason(sections: dict[str, object], expectation: str) -> None:
+    with pytest.raises(SettingsError, match=expectation):
+        masked_settings(**sections)
+
+
+def test_each_client_has_a_sound_key_of_its_own() -> None:
+    entries = [entry.model_dump(mode="json", exclude_none=True) for entry in masked_settings().client]
+    with pytest.raises(SettingsError, match="the same one for birch, alder"):
+        federation_settings(
+            FIVE, quorum=4, secure_aggregation={}, client=[entries[0] | {"id": "birch"}, *entries[:1], *entries[2:]]
+        )
+    with pytest.raises(SettingsError, match="is missing for alder"):
+        federation_settings(
+            FIVE, quorum=4, secure_aggregation={}, client=[{"id": "alder", "examples": 1}, *entries[1:]]
+        )
+    with pytest.raises(SettingsError, match="which is missing"):
+        federation_settings(FIVE, quorum=4, client=entries)
+    for weak in (
+        "0" * 64,
+        "01" + "0" * 62,
+        "e0eb7a7c3b41b8ae1656e3faf19fc46ada098deb9c32b1fd866205165f49b800",
+        "f" * 64,
+    ):
+        with pytest.raises(SettingsError, match="fedbucket keygen"):
+            federation_settings(
+                FIVE, quorum=4, secure_aggregation={}, client=[entries[0] | {"key": f"x25519:{weak}"}, *entries[1:]]
+            )
+
+
+def test_settings_with_keys_are_read_back_as_they_were_published() -> None:
+    settings = masked_settings()
+    assert FederationSettings.from_bytes(settings.to_bytes(), "federation.json") == settings
+
+
+def test_the_bound_on_a_sum_holds_for_the_worst_honest_clients() -> None:
+    """All clients differ by the largest update that clipping leaves, in one direction, and each adds its noise."""
+    settings = masked_settings(privacy=PRIVATE, strategy=UNIFORM)
+    draw, elements = np.random.default_rng(0), 500
+    bound = largest_sum(settings, [1] * 5, elements)
+    norms = []
+    for _ in range(2000):
+        total = draw.standard_normal(elements) * share_sd(settings) * np.sqrt(5)
+        total[0] += 5 * PRIVATE["clip_norm"]
+        norms.append(np.linalg.norm(total))
+    assert max(norms) < bound < 1.7 * np.mean(norms)
+    assert fixed_point_of(settings).step * 2**31 > 100 * bound / np.sqrt(elements), "random words lie far outside"
+
+
+def test_without_noise_no_sum_is_refused() -> None:
+    assert largest_sum(masked_settings(), [1] * 5, 500) == float("inf")

@@ -1,0 +1,39 @@
+"""A client's data in a cloud's bucket may have any names. The keys of the protocol stay restricted."""
+
+import pytest
+
+from fedbucket.client.data import fetch
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.stores.cloud import CloudStore, Entry, Page
+from fedbucket.exchange.stores.s3 import S3Store
+from tests.support.stores.backends import BACKENDS
+
+NAMES = ["February (1).csv", "März.csv", "year=2024/ward=Day%20care/part-0.csv"]
+CLOUDS = [name for name in BACKENDS if name in ("gcs", "s3", "azure")]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("bucket", CLOUDS, indirect=True)
+def test_every_object_under_a_prefix_is_copied_without_directory_markers(bucket, tmp_path):
+    for name in NAMES:
+        bucket.replace(bucket.key(f"my lake/{name}"), name.encode())
+    for marker in ("my lake", "my lake/year=2024"):
+        bucket.replace(bucket.key(marker), b"")
+    copy = fetch(bucket.store, bucket.key("my lake"), tmp_path / "copies")
+    found = {path.relative_to(copy).as_posix(): path.read_bytes() for path in copy.rglob("*") if path.is_file()}
+    assert found == {name: name.encode() for name in NAMES}
+    assert bucket.listed() == []
+
+
+@pytest.mark.parametrize("name", ["../outside", "a/../../outside", "/outside", "a//b", "x" * 300])
+def test_a_name_that_would_leave_the_local_copy_is_refused(tmp_path, name):
+    class Listing(S3Store):
+        def __init__(self):
+            CloudStore.__init__(self, "s3://own", "")
+
+        def _page(self, prefix, delimiter, token):
+            return Page([Entry(f"lake/{name}", 1, "1", 0, 0)], [], None)
+
+    with pytest.raises(SettingsError, match="cannot be a local path"):
+        fetch(Listing(), "lake/", tmp_path / "copies")
+    assert not list(tmp_path.iterdir())

@@ -1,0 +1,36 @@
+"""`gs://`: what servers other than Google's own are like."""
+
+import os
+from collections.abc import Callable
+
+import pytest
+
+from fedbucket.exchange.stores import open_store
+from tests.support.servers.emulators import running
+from tests.support.stores.behind import behind
+from tests.support.stores.contract import LARGE
+
+
+def test_an_empty_object_may_have_no_size() -> None:
+    with running("sizeless") as url:
+        behind(url).make()
+        store = open_store(url)
+        version = store.create("empty", b"")
+        assert store.stat("empty").size == 0
+        assert [(info.key, info.size) for info in store.list("")] == [("empty", 0)]
+        assert store.read("empty", version) == b""
+
+
+@pytest.mark.parametrize("change", [lambda url: f"{url}/", lambda url: url.removeprefix("http://")])
+def test_an_emulators_address_may_end_in_a_slash_or_lack_its_scheme(
+    change: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with running("gcs") as url:
+        behind(url).make()
+        monkeypatch.setenv("STORAGE_EMULATOR_HOST", change(os.environ["STORAGE_EMULATOR_HOST"]))
+        store = open_store(url)
+        store.create("a", b"data")
+        with store.writer("large", LARGE) as out:
+            out.write(bytes(LARGE))
+        assert store.read("a") == b"data"
+        assert [info.size for info in store.list("")] == [4, LARGE]

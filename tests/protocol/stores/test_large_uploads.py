@@ -1,0 +1,207 @@
+"""Large objects: slow links, Azure's add-only role, and S3's rules for Object Lock and multipart conflicts."""
+
+import base64
+import errno
+import hashlib
+import io
+import os
+import tracemalloc
+
+import pytest
+from botocore.config import Config
+
+from fedbucket.exchange.errors import AlreadyExists, StoreError, StoreUnavailable
+from fedbucket.exchange.stores import azure, exists, gcs, open_store, parts, retries, s3, spool
+from tests.support.stores import contract
+from tests.support.stores.backends import BACKENDS
+from tests.support.stores.front import fronted
+
+DATA = os.urandom(9 * 2**20)
+
+
+@pytest.fixture(autouse=True)
+def quick_retries(monkeypatch):
+    monkeypatch.setattr(retries, "PAUSES", (0.01, 0.01))
+
+
+@pytest.fixture
+def streams_at_any_size(monkeypatch):
+    monkeypatch.setattr(azure.AzureStore, "single", 0)
+
+
+def set_timeouts(monkeypatch, connect, read):
+    monkeypatch.setattr(retries, "PAUSES", ())
+    for module in (gcs, s3):
+        monkeypatch.setattr(module, "CONNECT", connect)
+        monkeypatch.setattr(module, "READ", read)
+    monkeypatch.setattr(s3, "_SETTINGS", s3._SETTINGS.merge(Config(connect_timeout=connect, read_timeout=read)))
+    monkeypatch.setitem(gcs._ONCE, "timeout", (connect, read))
+    for options in (azure._CLIENT, azure._TIMEOUTS):
+        monkeypatch.setitem(options, "connection_timeout", connect)
+        monkeypatch.setitem(options, "read_timeout", read)
+
+
+@pytest.mark.lengthy
+@pytest.mark.usefixtures("streams_at_any_size")
+@pytest.mark.parametrize("cloud", ["gcs", "azure", "s3"])
+def test_a_transfer_may_take_longer_than_every_timeout(cloud, monkeypatch):
+    """Each direction takes over 4 s. The socket's send buffer (4 MiB on Linux) drains within the 3 s read timeout."""
+    data = DATA * 3
+    with fronted(cloud) as front:
+        set_timeouts(monkeypatch, connect=0.1, read=3.0)
+        front.pause = 0.012
+        store = open_store(front.url)
+        store.create("created", data)
+        contract.stream(store, "streamed", DATA)
+        assert store.read("created") == data
+        front.pause = 0
+        assert store.read("streamed") == DATA
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("cloud", ["gcs", "azure", "s3"])
+def test_an_upload_that_stalls_times_out(cloud, monkeypatch):
+    with fronted(cloud) as front:
+        set_timeouts(monkeypatch, connect=0.3, read=0.5)
+        front.pause = 5
+        with pytest.raises(StoreUnavailable):
+            open_store(front.url).create("a", DATA[: 8 * 2**20])
+
+
+def add_only(request):
+    return (403, "AuthorizationPermissionMismatch") if "comp=block" in request.path else None
+
+
+@pytest.mark.lengthy
+def test_an_add_only_role_writes_70_mb_with_one_request_that_is_not_held_in_memory():
+    with fronted("azure") as front:
+        front.rule = add_only
+        contract.stream(open_store(front.url), "model", DATA * 8)
+        assert [method for method, _ in front.requests] == ["PUT"]
+    with BACKENDS["azure"].open(None) as bucket:  # without the front, whose copy would count
+        tracemalloc.start()
+        with bucket.store.writer("model", 12 * len(DATA)) as out:
+            for _ in range(12):
+                out.write(DATA)
+        peak = tracemalloc.get_traced_memory()[1]
+        tracemalloc.stop()
+        assert peak < 6 * len(DATA)
+        assert contract.read_range(bucket.store, "model", 11 * len(DATA), len(DATA)) == DATA
+
+
+@pytest.mark.usefixtures("streams_at_any_size")
+def test_a_blob_that_needs_blocks_names_the_setting_that_allows_them(monkeypatch):
+    monkeypatch.setattr(azure, "PUT_BLOB_LIMIT", 10)
+    with fronted("azure") as front:
+        front.rule = add_only
+        with pytest.raises(StoreError, match="staged_blocks"):
+            contract.stream(open_store(front.url), "model", bytes(11))
+
+
+@pytest.mark.usefixtures("streams_at_any_size")
+def test_a_streamed_put_blob_is_sent_again_from_its_first_byte():
+    with fronted("azure") as front:
+        faults = [(503, "ServerBusy")]
+        front.rule = lambda request: faults.pop() if faults else None
+        store = open_store(front.url)
+        contract.stream(store, "a", DATA)
+        assert (store.read("a") == DATA, faults) == (True, [])
+
+
+@pytest.mark.usefixtures("streams_at_any_size")
+@pytest.mark.parametrize("denied", [False, True])
+def test_a_streamed_put_blob_never_replaces_a_blob(denied):
+    with fronted("azure") as front:
+        store = open_store(front.url)
+        store.create("a", b"theirs")
+        front.rule = lambda request: (403, "Denied") if denied and request.method == "PUT" else None
+        with pytest.raises(AlreadyExists):
+            contract.stream(store, "a", b"ours")
+        assert store.read("a") == b"theirs"
+
+
+@pytest.mark.usefixtures("streams_at_any_size")
+def test_a_streamed_put_blob_whose_answer_was_lost_is_recognized_as_our_own(monkeypatch):
+    finish, lost = azure._PutBlob.finish, [ConnectionResetError()]
+
+    def finish_and_lose_the_answer(upload):
+        finish(upload)
+        raise lost.pop()
+
+    monkeypatch.setattr(azure._PutBlob, "finish", finish_and_lose_the_answer)
+    with BACKENDS["azure"].open(None) as bucket:
+        contract.stream(bucket.store, "a", b"ours")
+        assert (bucket.store.read("a"), lost) == (b"ours", [])
+
+
+@pytest.mark.usefixtures("streams_at_any_size")
+def test_uncommitted_blocks_do_not_hold_a_name_against_a_streamed_put_blob():
+    with BACKENDS["azure"].open(None) as bucket:
+        bucket.store._upload("a", azure.PUT_BLOB_LIMIT + 1, "mark").send(b"x")
+        contract.stream(bucket.store, "a", DATA)
+        assert bucket.store.read("a") == DATA
+
+
+@pytest.mark.parametrize("short_write", [False, True])
+def test_a_spool_moves_to_memory_when_the_disk_is_full(short_write, monkeypatch):
+    class SmallDisk(io.BytesIO):
+        def write(self, data):
+            if self.tell() + len(data) > 5 and not short_write:
+                raise OSError(errno.ENOSPC, "No space left on device")
+            return super().write(data[: 5 - self.tell()])
+
+    monkeypatch.setattr(spool, "TemporaryFile", lambda **_: SmallDisk())
+    spooled = spool.Spool()
+    for part in (b"abc", b"def", b"gh"):
+        spooled.append(part)
+    assert list(spooled.read_parts(3)) == [b"abc", b"def", b"gh"]
+    assert spooled.rewind().read() == b"abcdefgh"
+
+
+def test_every_body_sent_to_s3_carries_its_digest_as_object_lock_requires():
+    def object_lock(request):
+        digest = base64.b64encode(hashlib.md5(request.body).digest()).decode()
+        is_refused = request.method == "PUT" and request.headers.get("content-md5") != digest
+        return (400, "InvalidRequest") if is_refused else None
+
+    with fronted("s3") as front:
+        front.rule = object_lock
+        store = open_store(front.url)
+        store.create("small", b"x")
+        contract.stream(store, "large", DATA)
+        assert (store.read("small"), store.read("large") == DATA) == (b"x", True)
+
+
+@pytest.mark.parametrize("rival_wins", [False, True])
+def test_a_multipart_upload_restarts_after_a_conflict_on_completion(rival_wins):
+    with fronted("s3") as front:
+        store, void = open_store(front.url), []
+
+        def conflict_once(request):
+            if request.method != "POST" or not (upload := request.path.partition("uploadId=")[2]):
+                return None
+            if not void:
+                void.append(upload)
+                if rival_wins:
+                    store.create("a", b"theirs")
+            return (409, "ConditionalRequestConflict") if upload in void else None
+
+        front.rule = conflict_once
+        if rival_wins:
+            with pytest.raises(AlreadyExists):
+                contract.stream(store, "a", DATA)
+        else:
+            contract.stream(store, "a", DATA)
+        assert store.read("a") == (b"theirs" if rival_wins else DATA)
+        assert sum("partNumber" in path for _, path in front.requests) == 2 * -(-len(DATA) // parts.PART)
+        assert "Uploads" not in store._client.list_multipart_uploads(Bucket=front.url.removeprefix("s3://"))
+
+
+def test_a_missing_key_is_not_found_where_s3_answers_403_but_allows_a_listing():
+    with fronted("s3") as front:
+        store = open_store(front.url)
+        store.create("ab", b"")
+        front.rule = lambda request: (403, "AccessDenied") if request.method == "HEAD" else None
+        assert not exists(store, "a")
+        with pytest.raises(StoreError, match="403"):
+            exists(store, "ab")

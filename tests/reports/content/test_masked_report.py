@@ -1,0 +1,61 @@
+"""What the report page says of masks: who was masked, who unmasked the sum, whose faults there were, and both ε."""
+
+import json
+
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.client import rounds as client_rounds
+from fedbucket.exchange import keys
+from fedbucket.exchange.endings import VOID_REASONS
+from fedbucket.report.bucket import read_bucket
+from fedbucket.report.page import render
+from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.reports.report_runs import Page, masked, page
+from tests.support.settings import PRIVATE
+
+SHARED = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform"}}
+
+
+def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
+    text = page(masked()).text
+    unit = "(unit: one example, add-or-remove; δ = 1e-5)"
+    assert "ε = 2 and δ = 1e-5 for adding or removing one example at one site ( ε = 4.2 if secure" in text.replace(
+        "(ε", "( ε"
+    )
+    assert "spent its whole budget" not in text
+    assert (
+        f"Each client has spent ε = 1.999 {unit}; if secure aggregation fails, ε = 4.1 {unit}; "
+        "0.001 of its budget is left" in text
+    )
+    assert "More than one client colluding, lying or wrong" in text
+
+
+def test_faults_stand_beside_their_round_by_name() -> None:
+    rows = [row[1:] for row in page(masked()).rows if row[1:2] and row[1].startswith(("all five", "nobody"))]
+    assert rows[0] == ["all five clients", "all but client-05", "0.50 s", "none"]
+    assert rows[2][3] == f"void: {VOID_REASONS['shares']}; client-02 and client-04 dispute a share"
+    assert rows[4][3] == "client-03 dealt inconsistent shares; client-05 gave shares that it was not dealt"
+
+
+def test_a_bucket_tells_who_unmasked_the_sum_when_and_whose_shares_were_wrong() -> None:
+    federation = MaskedFederation(masked_settings(rounds=1, **SHARED)).start()
+    federation.deliver_until(keys.UnmaskTicket("orchard", 0))
+    federation.clock.advance(7)
+    for client in FIVE:
+        client_rounds.unmask(federation.client(client), "orchard", 0)
+    lying = str(keys.UnmaskAnswer("orchard", "alder", 0))
+    answer = json.loads(federation.parent_bucket.read(lying))
+    answer["shares"]["birch"]["own"] = "1" * 64
+    federation.parent_bucket.replace(lying, json.dumps(answer).encode())
+    parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
+    summary, (line,) = read_bucket(federation.parent_bucket, "orchard")
+    assert line["unmasking"]["counted"] == list(FIVE[1:])
+    assert line["unmasking"]["refused"] == ["alder"]
+    assert line["unmasking"]["seconds"]["birch"] >= 7
+    assert summary["privacy"]["epsilon_if_masks_fail"] > summary["privacy"]["epsilon"] == 8
+    assert "alder gave shares that it was not dealt" in Page(render(summary, [line])).text
+
+
+def test_masks_without_noise_are_said_to_show_the_sum_as_it_is() -> None:
+    federation = MaskedFederation(masked_settings(rounds=1)).run()
+    text = Page(render(*read_bucket(federation.parent_bucket, "orchard"))).text
+    assert "Differential privacy is off: secure aggregation hides single updates" in text

@@ -1,0 +1,114 @@
+"""The report page in a browser: on phones and laptops, light and dark, without a mouse, and while a run goes on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from threading import Thread
+from typing import Any
+
+import pytest
+
+from benchmarks.report.page import measure
+from fedbucket.report.page import render
+from fedbucket.report.recorded import Recorded
+from fedbucket.report.serving import page_server
+from tests.support.patience import PATIENCE
+from tests.support.reports.report_runs import masked, private, regression
+from tests.support.ui import chromium
+from tests.support.ui.chromium import LAPTOP, PHONE, Open, open_all
+
+pytestmark = pytest.mark.lengthy  # the first of them starts the browser
+
+
+browser = chromium.browser
+
+
+show = chromium.show
+
+
+def written(run: tuple[Any, Any], folder: Path) -> str:
+    """Write the page of a run, and return its address."""
+    page = folder / "report.html"
+    page.write_text(render(*run))
+    return page.as_uri()
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.parametrize("width", [PHONE, LAPTOP])
+@pytest.mark.parametrize("run", [private, masked])
+def test_axe_finds_no_barrier_in_the_page(
+    run: Callable[[], Any], width: int, scheme: str, show: Open, tmp_path: Path
+) -> None:
+    from axe_playwright_python.sync_playwright import Axe
+
+    page = show(written(run(), tmp_path), width, scheme)
+    open_all(page)
+    found = Axe().run(page)
+    assert not found.response["violations"], found.generate_report()
+
+
+@pytest.mark.parametrize("run", [private, masked, regression])
+def test_from_a_phone_to_a_laptop_nothing_lies_beyond_the_edge(
+    run: Callable[[], Any], show: Open, tmp_path: Path
+) -> None:
+    page = show(written(run(), tmp_path))
+    open_all(page)
+    for width in range(PHONE, LAPTOP + 1, 40):
+        page.set_viewport_size({"width": width, "height": 800})
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+def test_the_keyboard_reaches_all_that_opens_or_scrolls_and_shows_where_it_is(show: Open, tmp_path: Path) -> None:
+    page = show(written(private(), tmp_path), PHONE)
+    page.keyboard.press("Tab")
+    while page.evaluate("document.activeElement !== document.body"):
+        assert page.evaluate("getComputedStyle(document.activeElement).outline").endswith("solid 2px")
+        page.evaluate("document.activeElement.reached = true")
+        if page.evaluate("document.activeElement.matches('details:not([open]) > summary')"):
+            page.keyboard.press("Enter")
+        page.keyboard.press("Tab")
+    reacting = """[...document.querySelectorAll("*")].filter(each => each.matches("summary")
+        || getComputedStyle(each).overflowX === "auto" && each.scrollWidth > each.clientWidth)"""
+    reached = page.evaluate(f"{reacting}.map(each => each.reached)")
+    assert len(reached) > 4
+    assert all(reached)
+
+
+@contextmanager
+def served(look: Callable[[], Recorded]) -> Iterator[str]:
+    with page_server(look, pause=1) as server:
+        Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}/"
+        finally:
+            server.shutdown()
+
+
+def test_the_live_page_gets_new_rounds_and_keeps_what_its_reader_has_opened(show: Open) -> None:
+    summary, rounds = private()
+    looks = [Recorded(summary | {"finished": None}, rounds[:20], {}), Recorded(summary, rounds, {})]
+    with served(lambda: looks.pop(0)) as address:
+        page = show(address)
+        page.locator("#protocol > summary").click()
+        page.locator("#rounds summary").focus()
+        page.keyboard.press("Enter")
+        page.get_by_text("Finished: all 40 rounds").wait_for()
+        assert page.locator(".rounds tbody tr:visible").count() == 40
+        assert page.evaluate("document.activeElement.textContent") == "Every round"
+
+
+def test_the_live_page_says_when_nobody_brings_it_up_to_date(browser: Any) -> None:
+    summary, rounds = private()
+    page = browser.new_page()  # whose console says that nobody answers
+    with served(lambda: Recorded(summary | {"finished": None}, rounds, {})) as address:
+        page.goto(address)
+    page.get_by_role("alert").wait_for(timeout=1000 * PATIENCE)
+
+
+def test_the_benchmark_of_the_page_measures_a_page_with_everything_on_it(browser: Any, tmp_path: Path) -> None:
+    found = measure(browser, clients=3, rounds=2)
+    assert (found["clients"], found["rounds"], len(found["ms"])) == (3, 2, 5)
+    assert found["bytes"] > 15_000
+    assert found["median_ms"] > 0

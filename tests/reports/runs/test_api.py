@@ -1,0 +1,167 @@
+"""`import fedbucket`: what scripts and notebooks do, with the same outcome as the commands."""
+
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import TensorDataset
+
+import fedbucket
+from fedbucket.exchange.errors import FedbucketError, RunStopped, TaskError
+from tests.support.patience import PATIENCE
+from tests.support.reports.recorded_runs import CLIENTS, said, write_run
+from tests.support.ui.python_api import new_federation
+
+ROUNDS = {"rounds": 2}
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def test_to_import_it_loads_neither_torch_nor_a_clouds_sdk_nor_pandas() -> None:
+    heavy = ("torch", "pandas", "numpy", "pydantic", "google.cloud.storage", "azure.core", "boto3")
+    code = f"import sys, fedbucket; print([name for name in {heavy} if name in sys.modules])"
+    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "[]\n"
+
+
+@pytest.mark.lengthy
+def test_functions_make_the_model_that_their_file_makes() -> None:
+    functions = new_federation()
+    threads = torch.get_num_threads()
+    here = fedbucket.run("clinic", functions, changes=ROUNDS, baselines=False, quiet=True)
+    said("run", "clinic/federation.toml", "--set", "rounds=2", "--no-baselines", "--out", "by-command")
+    assert here.summary["model_sha256"] == fedbucket.open("by-command").summary["model_sha256"]
+    assert torch.get_num_threads() == threads, "torch is left to its owner as it was"
+    assert here.summary["task"] is None
+    with torch.no_grad():
+        torch.testing.assert_close(here.model().state_dict(), fedbucket.open("by-command").model().state_dict())
+    assert {(each.round, each.client) for each in here.receipts} == {
+        (round_, client) for round_ in range(2) for client in here.summary["clients"]
+    }
+    assert not np.array_equal(here.weights(0)["0.weight"], here.weights()["0.weight"])
+
+
+@pytest.mark.lengthy
+def test_a_script_needs_no_guard_around_its_call_and_no_torch() -> None:
+    """Worker processes would run the script again, each with workers of its own."""
+    new_federation()
+    Path("script.py").write_text(
+        f"import sys, fedbucket\nprint(fedbucket.run('clinic', changes={ROUNDS}, baselines=False, quiet=True).ending)\n"
+        "print('torch' in sys.modules)"
+    )
+    done = subprocess.run([sys.executable, "script.py"], capture_output=True, text=True, timeout=PATIENCE)
+    assert done.stdout == "finished after 2 rounds\nFalse\n", done.stderr
+
+
+def test_a_run_is_plain_objects_and_frames() -> None:
+    run = fedbucket.open(write_run("first", spent=2.5))
+    assert [each.number for each in run.rounds] == [0, 1, 2, 3, 4]
+    frame = run.metrics.frame()
+    assert frame[frame.name == "shared/accuracy"].client.dropna().unique().tolist() == [CLIENTS[1]]
+    assert run.ledger.frame().to_dict("records") == [
+        {"client": CLIENTS[0], "epsilon_spent": 2.5, "epsilon_budget": 9.0}
+        | {"unit": "example", "adjacency": "add-or-remove", "delta": 1e-6, "epsilon_spent_if_masks_fail": None}
+    ]
+
+
+@pytest.mark.parametrize(
+    ("call", "command"),
+    [
+        (lambda: fedbucket.open("nowhere"), ("report", "nowhere")),
+        (lambda: fedbucket.run("clinic", changes={"rouns": 3}), ("run", "clinic/federation.toml", "--set", "rouns=3")),
+        (lambda: fedbucket.open("first").receipts, ("status", "first")),
+    ],
+    ids=["no such run", "no such setting", "no buckets"],
+)
+def test_a_mistake_raises_the_sentence_that_the_command_prints(
+    call: Callable[[], object], command: tuple[str, ...]
+) -> None:
+    new_federation()
+    write_run("first")
+    with pytest.raises(FedbucketError) as raised:
+        call()
+    assert f"Error: {raised.value}" in said(*command, status=1)
+
+
+def test_what_is_not_there_is_an_error_of_fedbuckets_own() -> None:
+    with pytest.raises(FedbucketError, match="`fedbucket new NAME` writes"):
+        fedbucket.run("federation.toml")
+
+
+def test_functions_by_other_names_are_refused() -> None:
+    functions = new_federation()
+    with pytest.raises(TaskError, match=r'expected the functions "model" and "data".*got \[\'dat\', \'model\'\]'):
+        fedbucket.run("clinic", {"model": functions["model"], "dat": functions["data"]}, quiet=True)
+
+
+def test_a_run_that_learned_nothing_is_an_error_and_a_client_left_out_a_warning() -> None:
+    functions = new_federation()
+    broken = functions | {"loss": lambda output, target: output.sum() * float("nan")}
+    with pytest.raises(RunStopped, match="nothing was learned"):
+        fedbucket.run("clinic", broken, changes={"rounds": 1}, baselines=False, quiet=True)
+
+    def spoilt(source: str, split: str) -> TensorDataset:
+        rows: TensorDataset = functions["data"](source, split)
+        inputs, targets = rows.tensors
+        return TensorDataset(inputs * float("nan" if "hospital-a" in source else 1), targets)
+
+    others = functions | {"data": spoilt}
+    with pytest.warns(UserWarning, match="hospital-a: rejected: non-finite"):
+        run = fedbucket.run("clinic", others, changes={"rounds": 1}, out="one", baselines=False, quiet=True)
+    assert run.rounds[0].cohort == ("hospital-b", "hospital-c")
+
+
+def add_one(model: torch.nn.Module, source: str, round_: int) -> None:
+    """Train as no optimizer does."""
+    with torch.no_grad():
+        for weights in model.parameters():
+            weights += 1
+
+
+def test_a_task_that_trains_itself_decides_what_is_learned() -> None:
+    functions = new_federation() | {"train": add_one, "data": lambda source, split: None}
+    Path("clinic/local.toml").unlink()  # it names a test set, and this task has no rows to give
+    run = fedbucket.run("clinic", functions, changes=ROUNDS, quiet=True)
+    for name, weights in run.weights().items():
+        np.testing.assert_allclose(weights, run.weights(0)[name] + 2, rtol=1e-5)
+
+
+def test_a_task_that_trains_itself_draws_anew_in_every_round_and_the_same_in_the_same() -> None:
+    drawn: list[tuple[str, int, float]] = []
+
+    def draw(model: torch.nn.Module, source: str, round_: int) -> None:
+        drawn.append((source, round_, torch.rand(()).item()))
+        add_one(model, source, round_)
+
+    functions = new_federation() | {"train": draw, "data": lambda source, split: None}
+    Path("clinic/local.toml").unlink()
+    for out in ("one", "two"):
+        fedbucket.run("clinic", functions, changes=ROUNDS, out=out, quiet=True)
+    assert sorted(drawn[:6]) == sorted(drawn[6:])
+    assert len({number for *_, number in drawn}) == 6
+
+
+def test_single_rows_are_not_promised_where_a_task_trains_itself() -> None:
+    functions = new_federation() | {"train": add_one}
+    said("new", "private", "--model", "logistic", "--from", "clinic/data/hospital-a.csv", "clinic/data/hospital-b.csv")
+    with pytest.raises(RunStopped, match=r"hospital-a and hospital-b: .*impossible with a custom train"):
+        fedbucket.run("private", functions, quiet=True)
+    assert not list(Path("runs/private/buckets").glob("parent/*")), "nothing was begun"
+
+
+def test_the_update_of_a_task_that_trains_itself_can_be_protected_as_a_whole() -> None:
+    functions = new_federation() | {"train": add_one, "data": lambda source, split: None}
+    said("new", "private", "--model", "logistic", "--from", "clinic/data/hospital-a.csv", "clinic/data/hospital-b.csv")
+    for settings in Path("private").rglob("*.toml"):
+        text = settings.read_text().replace('unit = "example"', 'unit = "client"')
+        settings.write_text(text.replace("add-or-remove", "replace-one"))
+    run = fedbucket.run("private", functions, changes=ROUNDS, quiet=True)
+    assert {account.unit for account in run.ledger} == {"client"}
+    moved = np.concatenate([(run.weights(1)[name] - weights).ravel() for name, weights in run.weights(0).items()])
+    assert moved.std() > 0.1, "noise, where every weight was moved by one"

@@ -1,0 +1,58 @@
+"""A copy of the installed packages, to which a recipe is applied file by file, and in which a program then runs."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+_LEFT = shutil.ignore_patterns("*.pyc.*")  # bytecode is copied, except what another test is just writing
+
+
+class Copy:
+    """The packages as they are when they are installed, below `folder`.
+
+    Attributes:
+        touched: the files that a recipe has changed or added, as their paths in the repository.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.touched: set[str] = set()
+        self._folder = folder
+        shutil.copytree(ROOT / "fedbucket", folder / "fedbucket", ignore=_LEFT)
+
+    def add(self, path: str, content: str) -> None:
+        """Write a file that was not there."""
+        file = self._file(path)
+        assert not file.exists(), path
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(content, encoding="utf-8")
+
+    def edit(self, path: str, *changes: tuple[str, str]) -> None:
+        """Replace pieces of a file, each of which stands there once."""
+        file = self._file(path)
+        text = file.read_text(encoding="utf-8")
+        for old, new in changes:
+            assert text.count(old) == 1, f"{path}: expected once: {old}"
+            text = text.replace(old, new)
+        file.write_text(text, encoding="utf-8")
+
+    def run(self, program: str) -> str:
+        """Run a program of Python in the copy, with the tests' own support; return what it prints."""
+        environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(self._folder), str(ROOT)))}
+        done = subprocess.run(
+            [sys.executable, "-W", "error", "-c", program],
+            cwd=self._folder,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def _file(self, path: str) -> Path:
+        self.touched.add(path)
+        top = path.partition("/")[0]
+        return self._folder / (path if top == "fedbucket" else f"fedbucket/{path}")

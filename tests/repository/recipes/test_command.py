@@ -1,0 +1,44 @@
+"""The recipe for a command: its module, and its row in the table."""
+
+import re
+from pathlib import Path
+
+from tests.repository.recipes.copies import Copy
+
+MODULE = "fedbucket/commands/count.py"
+TABLE = "fedbucket/commands/__init__.py"
+
+COMMAND = '''"""`fedbucket count`."""
+
+import click
+
+from fedbucket.commands.terminal import plain_errors
+from fedbucket.runs.lookup import parent_bucket
+
+
+@click.command(name="count")
+@click.argument("run")
+def command(run: str) -> None:
+    """Count the objects of a parent bucket."""
+    with plain_errors():
+        store, _ = parent_bucket(run, None)
+        click.echo(sum(1 for _ in store.list("")))
+'''
+
+PROGRAM = """
+from click.testing import CliRunner
+from fedbucket.commands import main
+for arguments in (["--help"], ["count", "nowhere"]):
+    done = CliRunner().invoke(main, arguments)
+    print(done.exit_code, done.output)
+"""
+
+
+def test_a_command_is_two_files_and_the_command_line_finds_it(tmp_path: Path) -> None:
+    copy = Copy(tmp_path)
+    copy.add(MODULE, COMMAND)
+    copy.edit(TABLE, ('"Use the results": {', '"Use the results": {"count": "Count the objects of a parent bucket.",'))
+    assert copy.touched == {MODULE, TABLE}
+    said = copy.run(PROGRAM)
+    assert re.search(r"\bcount +Count the objects of a parent bucket\.", said)
+    assert "1 Error: nowhere: 1 mistake" in said

@@ -1,0 +1,211 @@
+"""The recipe for a kind of model: its folder, its rows in the tables of kinds, and its entry in the settings."""
+
+import json
+
+import pytest
+
+from tests.repository.recipes.copies import Copy
+
+FOLDER = "fedbucket/learners/means"
+TABLE_OF_KINDS = "fedbucket/learners/kinds.py"
+SETTINGS = "fedbucket/exchange/settings/models.py"
+
+KIND = '''"""Predicts the class frequencies at each level of the first category."""
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+import numpy as np
+
+from fedbucket.exchange.settings import Category, Table
+from fedbucket.exchange.sums import FIT, SumRound
+from fedbucket.learners.sums.kind import SumKind
+from fedbucket.learners.sums.learner import FITTED_ROUNDS, SumLearner
+from fedbucket.results.exhibits import Axis, DotPlot, Figure, Mark
+from fedbucket.results.stored_tables import ResultTable, tables_in
+from fedbucket.results.study import Answer
+
+
+def first_category(table):
+    return next((name, each) for name, each in table.features.items() if isinstance(each, Category))
+
+
+@dataclass(frozen=True)
+class Frequencies:
+    table: Table
+    counts: np.ndarray
+
+    def outputs(self, rows):
+        counts = np.maximum(self.counts, 0)[rows[first_category(self.table)[0]]] + self.table.means.smoothing
+        return counts / counts.sum(axis=1, keepdims=True)
+
+
+class CountingLearner(SumLearner):
+    @cached_property
+    def shape(self):
+        return len(first_category(self.study.table)[1].levels) + 1, len(self.study.table.classes)
+
+    @cached_property
+    def plan(self):
+        return (SumRound(FIT, int(np.prod(self.shape)), 1 / self.study.rounds),) * self.study.rounds
+
+    def initial_state(self):
+        return {"model.counts": np.zeros(self.shape), FITTED_ROUNDS: np.zeros(1)}
+
+    def sum_rows(self, round_, state, rows):
+        table = self.study.table
+        cells = rows.values[first_category(table)[0]] * self.shape[1] + rows.values[table.target]
+        return np.bincount(cells, rows.weights, self.plan[round_].size)
+
+    def step(self, round_, state, total):
+        if total is None:
+            return {}
+        counts = state["model.counts"] + total.values.reshape(self.shape)
+        return {"model.counts": counts, FITTED_ROUNDS: state[FITTED_ROUNDS] + 1}
+
+
+class MeansKind(SumKind):
+    @classmethod
+    def make_learner(cls, study):
+        return CountingLearner(study)
+
+    @classmethod
+    def read_predictor(cls, table, state):
+        return Frequencies(table, state["model.counts"])
+
+    def read_results(self, store, round_):
+        counts, levels = self.read_model(store, round_).predictor.counts, first_category(self.table)[1].levels
+        rows = tuple((level, *row) for level, row in zip(levels, counts.tolist()))
+        table = ResultTable(name="counts", title="Rows by level", columns=("level", *self.table.classes), rows=rows)
+        return {"tables": [table.model_dump(mode="json")]}
+
+    def present(self, fields):
+        result, tables = super().present(fields), tables_in(fields)
+        if not tables:  # as in a review, which asks only for the title
+            return result
+        rows = tables[0].rows
+        dots = DotPlot("First class", Axis("Rows"), ("rows",), tuple((row[0], (Mark(row[1]),)) for row in rows))
+        answer = Answer("The first class is most frequent at ", max(rows, key=lambda row: row[1])[0], ".")
+        return replace(result, answer=answer, exhibits=(*result.exhibits, Figure("first", "Rows of a class", (dots,))))
+'''
+
+PROPOSAL = '''"""The request for class frequencies."""
+
+from dataclasses import dataclass
+
+from fedbucket.learners.proposals.options import Option
+from fedbucket.learners.proposals.prediction import PredictionRequest
+
+
+@dataclass(frozen=True)
+class MeansRequest(PredictionRequest):
+    title = "Class frequencies"
+    options = (Option("--smoothing", "smoothing", "Rows to add to each class.", "ROWS", float),)
+
+    smoothing: float = 1.0
+
+    @property
+    def section(self):
+        return {"smoothing": self.smoothing}
+'''
+
+SECTION = """class Means(Document):
+    smoothing: float = Field(1.0, gt=0)
+
+
+"""
+
+PROGRAM = """
+import json
+from pathlib import Path
+from fedbucket.exchange.settings import read_federation
+from tests.support.studies.member_folders import TABLE, MemberFolders, read_json, run, text
+
+def succeed(*words):
+    result = run(*words)
+    assert result.exit_code == 0, (words, result.output, result.exception)
+    return result.stdout
+
+for site in "ab":
+    rows = (f"{'east' if n % 2 else 'west'},{n % 7},{'ill' if (n % 2) ^ (n % 10 == 0) else 'well'}" for n in range(400))
+    Path(f"{site}.csv").write_text("ward,days,outcome\\n" + "\\n".join(rows))
+succeed("new", "toy", "--from", "a.csv", "b.csv", "--model", "means", "--smoothing", "1000")
+succeed("check", "toy/clients/a.toml")
+printed = succeed("run", "toy/federation.toml", "--rounds", "2", "--out", "run", "--simulate")
+succeed("export", "run", "--to", "csv")
+succeed("export", "run", "--to", "svg")
+local = {
+    "figure": Path("run/svg/first.svg").read_text(),
+    "help": succeed("new", "--help"),
+    "setting": read_federation(Path("toy/federation.toml")).table.means.smoothing,
+    "invalid": text(run("new", "bad", "--from", "a.csv", "--model", "means", "--smoothing", "0")),
+    "misplaced": text(run("new", "bad", "--from", "a.csv", "--smoothing", "2")),
+    "printed": printed,
+    "scores": json.loads(Path("run/summary.json").read_text())["by_client"]["a"]["metrics"],
+    "predicted": succeed("predict", "run", "a.csv"),
+    "page": Path("run/report.html").read_text(),
+    "csv": Path("run/csv/counts.csv").read_text(),
+}
+
+Path("grove").mkdir()
+grove = MemberFolders(Path("grove").resolve())
+grove.start(table=TABLE | {"model": "means", "means": {"smoothing": 3.0}}, rounds=1)
+review = text(grove.approve("alder"))
+grove.approve("birch")
+grove.step(4)
+succeed("verify", grove.bucket.url)
+succeed("report", grove.file("alder"), "--out", "study.html")
+consortium = {
+    "review": review,
+    "finished": read_json("status", grove.bucket.url)["finished"],
+    "evaluation": read_json("client", "evaluate", grove.file("alder")),
+    "predicted": succeed("predict", grove.file("birch"), grove.file("birch").with_name("rows.csv")),
+    "page": Path("study.html").read_text(),
+}
+print(json.dumps([local, consortium]))
+"""
+
+
+@pytest.mark.lengthy
+def test_a_kind_of_model_is_one_folder_and_its_table_entries(tmp_path):
+    copy = Copy(tmp_path)
+    copy.add(f"{FOLDER}/__init__.py", "")
+    copy.add(f"{FOLDER}/kind.py", KIND)
+    copy.add(f"{FOLDER}/proposal.py", PROPOSAL)
+    copy.edit(
+        TABLE_OF_KINDS,
+        ('    "trees": ', '    "means": "means.kind:MeansKind",\n    "trees": '),
+        (
+            '    "glm": "regression.proposal',
+            '    "means": "means.proposal:MeansRequest",\n    "glm": "regression.proposal',
+        ),
+    )
+    copy.edit(
+        SETTINGS,
+        ("MODELS: dict", f"{SECTION}MODELS: dict"),
+        ('    "glm": ', '    "means": ModelEntry(("classification",), section=Means),\n    "glm": '),
+    )
+    assert {path for path in copy.touched if not path.startswith(FOLDER)} == {TABLE_OF_KINDS, SETTINGS}
+
+    local, consortium = json.loads(copy.run(PROGRAM))
+
+    assert "Class frequencies:\n  --smoothing ROWS" in local["help"]
+    assert local["setting"] == 1000
+    assert "--smoothing: expected greater than 0" in local["invalid"]
+    assert "--smoothing needs --model means" in local["misplaced"]
+    most_certain = max(float(line.split(",")[1]) for line in local["predicted"].splitlines()[1:])
+    assert most_certain < 0.7  # without the smoothing it is near 1: no row in the east is well
+    assert min(local["scores"][model]["auc"] for model in ("federated", "alone", "pooled")) > 0.8
+    assert local["scores"]["constant"]["auc"] == 0.5
+    assert [line.split(",")[0] for line in local["predicted"].splitlines()[1:3]] == ["well", "ill"]
+    assert "The first class is most frequent at west." in local["printed"]
+    for page in (local["page"], consortium["page"]):
+        assert "The first class is most frequent at <b>" in page
+        assert "Rows by level" in page
+        assert 'aria-label="First class.' in page
+    assert local["figure"].count("<circle") == 2
+    assert local["csv"].startswith("level,")
+    assert "with the means model" in consortium["review"]
+    assert consortium["finished"] == "rounds"
+    assert consortium["evaluation"]["federated"]["rows"] == consortium["evaluation"]["alone"]["rows"] > 0
+    assert "probability_" in consortium["predicted"]

@@ -1,0 +1,78 @@
+"""The recipe for a step: its key, its record, and its row in the table of its side."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.repository.recipes.copies import Copy
+
+KEYS = "fedbucket/exchange/keys/federation.py"
+RECORDS = "fedbucket/exchange/records.py"
+ROUNDS = "aggregator/rounds.py"
+
+KEY_CLASS = '''@dataclass(frozen=True, order=True)
+class Question(BaseKey):
+    """A made-up object that wakes a made-up step."""
+
+    pattern = "{federation}/questions/{round:06d}.json"
+    federation: str
+    round: int
+
+
+'''
+
+RECORD_CLASS = '''class Question(Document):
+    """`questions/R.json`."""
+
+    federation: Identifier
+    asked: str
+
+
+'''
+
+HANDLER = '''def answer(parent: Parent, key: keys.Question) -> None:
+    """Write down the answer to a question."""
+    question = records.Question.from_bytes(parent.store.read(str(key)), str(key))
+    put(parent.store, f"{key.federation}/answers/{key.round}", question.asked.upper().encode())
+
+
+'''
+
+PROGRAM = """
+from fedbucket.aggregator import rounds
+from fedbucket.exchange import keys
+from fedbucket.exchange.records import Question
+from fedbucket.exchange.triggers.dispatch import Side, on_object
+from fedbucket.exchange.triggers.events import from_gcs
+from tests.support.federations.federation import Federation
+from tests.support.settings import federation_settings
+
+federation = Federation(federation_settings()).start()
+key = str(keys.Question("orchard", 0))
+federation.parent_bucket.create(key, Question(federation="orchard", asked="why").to_bytes())
+side = Side(None, "gs://parent", lambda event: rounds.handle(federation.parent, event), print)
+headers = {"type": "google.cloud.storage.object.v1.finalized", "id": "1"}
+body = {"bucket": "parent", "name": key, "generation": "1"}
+on_object("gs", lambda: from_gcs(headers, body), lambda: rounds.STEPS, lambda: side)
+print(federation.parent_bucket.read("orchard/answers/0").decode())
+"""
+
+
+@pytest.mark.lengthy
+def test_a_step_is_three_files_and_a_clouds_event_wakes_it(tmp_path: Path) -> None:
+    copy = Copy(tmp_path)
+    copy.edit(
+        KEYS, ("FederationKey = (\n    Settings\n", f"{KEY_CLASS}FederationKey = (\n    Question\n    | Settings\n")
+    )
+    copy.edit(RECORDS, ("class Withdrawal(Document):", f"{RECORD_CLASS}class Withdrawal(Document):"))
+    copy.edit(
+        ROUNDS,
+        ("def sweep(", f"{HANDLER}def sweep("),
+        ("from fedbucket.exchange import keys\n", "from fedbucket.exchange import keys, records\n"),
+        (
+            "    keys.Model: Step(",
+            '    keys.Question: Step("answer", lambda parent, key, _: answer(parent, key)),\n    keys.Model: Step(',
+        ),
+    )
+    assert copy.touched == {KEYS, RECORDS, ROUNDS}
+    assert copy.run(PROGRAM).strip() == "WHY"

@@ -1,0 +1,85 @@
+"""The recipe for a store: its module, its row in the table of URLs, and the extra that brings its SDK."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.repository.recipes.copies import Copy
+
+MODULE = "fedbucket/exchange/stores/ram.py"
+TABLE = "fedbucket/exchange/stores/urls.py"
+
+STORE = '''"""A cloud of this process."""
+
+from functools import cache
+
+from fedbucket.exchange.stores.memory import MemoryStore
+
+
+@cache
+def whole(bucket):
+    return MemoryStore(lambda: 0.0, f"ram://{bucket}")
+
+
+def open_url(url, bucket, prefix, identity):
+    return whole(bucket)
+'''
+
+PROGRAM = """
+import dataclasses, os, pathlib, sys
+from fedbucket.deployment import parent_side as parents
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.deployment import client_side as clients
+from fedbucket.client import rounds as client_rounds
+from fedbucket.client.data import data_source
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.settings import ClientSettings, ParentSettings, validate
+from fedbucket.exchange.stores import exists, open_store
+from fedbucket.exchange.triggers.events import ObjectCreated
+from tests.support.federations.arithmetic import FIRST, Learner, file_of
+from tests.support.settings import federation_settings
+
+entry = {"id": "alder", "examples": 10, "inbox": "ram://alder"}
+settings = federation_settings(rounds=1, quorum=1, client=[entry])
+parent = parents.deployed(validate(ParentSettings, {"bucket": "ram://parent"}, "parent.toml"))
+agreement = {
+    "federation": "orchard", "task": "task.py", "parent": "ram://parent", "settings_sha256": settings.sha256,
+}
+own = {"id": "alder", "data": "ram://data/rows.csv", "state": "ram://state", "inbox": "ram://alder"}
+client = clients.deployed(
+    validate(ClientSettings, own | {"agreement": [agreement]}, "client.toml"), pathlib.Path(), pathlib.Path(), "client"
+)
+client = dataclasses.replace(client, learn=Learner("alder"))
+open_store("ram://data").create("rows.csv", b"rows")
+print(pathlib.Path(data_source(pathlib.Path(), own["data"], pathlib.Path("copies").resolve())).read_text())
+
+parent_rounds.start(parent.store, settings, file_of(FIRST, {"federation": "orchard", "round": "0"}))
+parent_rounds.handle(parent, ObjectCreated("parent", str(keys.Model("orchard", 0)), "1"))
+client_rounds.handle(client, ObjectCreated("alder", str(keys.Ticket("orchard", 0)), "2"))
+parent_rounds.handle(parent, ObjectCreated("parent", str(keys.Answer("orchard", "alder", 0)), "3"))
+parent_rounds.handle(parent, ObjectCreated("parent", str(keys.Receipt("orchard", 0, "alder")), "4"))
+print(exists(parent.store, str(keys.Model("orchard", 1))))
+try:
+    validate(ParentSettings, {"bucket": "rom://parent"}, "parent.toml")
+except SettingsError as error:
+    print(error)
+"""
+
+
+@pytest.mark.lengthy
+def test_a_store_is_two_files_and_everything_else_finds_it(tmp_path: Path) -> None:
+    copy = Copy(tmp_path)
+    copy.add(MODULE, STORE)
+    copy.edit(
+        TABLE,
+        (
+            '    Scheme("memory",',
+            '    Scheme("ram", "[^/]+", "ram://bucket", "ram", extra="ram"),\n    Scheme("memory",',
+        ),
+    )
+    assert copy.touched == {MODULE, TABLE}
+    (tmp_path / "copies").mkdir()
+    rows, averaged, *refusal = copy.run(PROGRAM).splitlines()
+    assert (rows, averaged) == ("rows", "True")
+    assert "s3://bucket or ram://bucket" in "".join(refusal)

@@ -1,0 +1,75 @@
+"""The recipe for a strategy: its settings, and the module of its name."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.repository.recipes.copies import Copy
+
+SETTINGS = "fedbucket/exchange/settings/strategy.py"
+MODULE = "aggregator/strategies/first_only.py"
+
+SETTINGS_CLASS = '''class FirstOnly(StrategySettings):
+    """The update of the first client alone."""
+
+    name: Literal["first-only"]
+    weights: Literal["uniform"] = "uniform"
+
+    def contradictions(self, quorum: int) -> Iterator[str]:
+        if quorum < 2:
+            yield "round.quorum: first-only expects at least 2"
+
+
+'''
+
+STRATEGY = '''"""The update of the first client alone."""
+
+from fedbucket.aggregator.strategies.decision import Decision
+from fedbucket.aggregator.strategies.mean import mean_of
+
+
+def decide(strategy, inputs):
+    first, *others = inputs.members
+    return Decision(mean_of([(first.file, 1)]), tuple(member.record.client for member in others))
+'''
+
+PROGRAM = """
+import json
+from fedbucket.aggregator import inspection
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.weights import layout
+from tests.support.federations.federation import Federation
+from tests.support.settings import federation_settings
+
+federation = Federation(federation_settings(rounds=2, strategy={"name": "first-only"})).start()
+federation.deliver_all()
+model, update = layout.load(federation.models[-1]), layout.load([*federation.folder("updates/alder/").values()][-1])
+try:
+    federation_settings(quorum=1, strategy={"name": "first-only"})
+except SettingsError as error:
+    refused = str(error)
+print(json.dumps({
+    "same": all((model[name] == update[name]).all() for name in update),
+    "left out": federation.summary(1).left_out,
+    "verdicts": [verdict.verdict for verdict in inspection.verify(federation.parent_bucket, "orchard")],
+    "refused": refused,
+}))
+"""
+
+
+@pytest.mark.lengthy
+def test_a_strategy_is_two_files_and_everything_else_finds_it(tmp_path: Path) -> None:
+    copy = Copy(tmp_path)
+    copy.edit(
+        SETTINGS,
+        ("Strategy = Annotated[", f"{SETTINGS_CLASS}Strategy = Annotated["),
+        ("| TrimmedMean | MultiKrum,", "| TrimmedMean | MultiKrum | FirstOnly,"),
+    )
+    copy.add(MODULE, STRATEGY)
+    assert copy.touched == {SETTINGS, MODULE}
+    found = json.loads(copy.run(PROGRAM))
+    assert found["same"]
+    assert found["left out"] == ["birch", "cedar"]
+    assert found["verdicts"] == ["good", "good"]
+    assert "first-only expects at least 2" in found["refused"]

@@ -1,0 +1,45 @@
+"""The suite's noise repeats, and the product's does not."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+import fedbucket
+from fedbucket.client.privacy.noise import system_bytes
+from tests.support.learners.table_studies import write_study
+from tests.support.seeded import seed_noise
+
+
+def draw_in_child(**environment):
+    code = "from fedbucket.client.privacy.noise import system_bytes; print(system_bytes(16).hex())"
+    return bytes.fromhex(subprocess.check_output([sys.executable, "-c", code], env=os.environ | environment, text=True))
+
+
+@pytest.mark.lengthy
+def test_a_child_process_continues_the_stream():
+    with seed_noise("stream"):
+        first, second = system_bytes(16), system_bytes(16)
+    with seed_noise("stream"):
+        assert [system_bytes(16), draw_in_child()] == [first, second]
+    assert first != second
+
+
+@pytest.mark.lengthy
+def test_the_product_alone_ignores_the_seed():
+    with seed_noise("stream"):
+        first = draw_in_child(PYTHONPATH="")
+    with seed_noise("stream"):
+        assert draw_in_child(PYTHONPATH="") != first
+
+
+@pytest.mark.lengthy
+def test_a_private_run_in_worker_processes_repeats(tmp_path):
+    study, models = write_study(tmp_path / "study", "additive", "binary", 200), []
+    for index, name in enumerate(["one", "one", "other"]):
+        with seed_noise(name):
+            fedbucket.run(study, out=tmp_path / str(index), baselines=False)
+        models.append((tmp_path / str(index) / "model.safetensors").read_bytes())
+    assert models[0] == models[1]
+    assert models[0] != models[2]

@@ -1,0 +1,24 @@
+"""One row less moves the sum of clipped gradients by C at most, under weights that magnify last bits."""
+
+import json
+
+import numpy as np
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+
+from fedbucket.learners.neural.per_example.slots import Slots
+from fedbucket.learners.neural.private_steps import one_step
+from tests.security.regressions.neighbours import compared
+
+
+def clipped_sum(model: nn.Module, x: Tensor, y: Tensor, slots: Slots) -> np.ndarray:
+    """Return the sum that one full-batch step is made of, with C = 1."""
+    declared = len(slots)
+    step = one_step(
+        model, cross_entropy, x, y, learning_rate=1.0, clip_norm=1.0, declared_examples=declared, slots=slots
+    )
+    return declared * np.concatenate([tensor.ravel() for tensor in step.values()])
+
+
+if __name__ == "__main__":
+    print(json.dumps(compared("place", clipped_sum)))

@@ -1,0 +1,158 @@
+"""Replace an accepted update, and restore its size and times: `python -m tests.security.regressions.swap`.
+
+Claimed is that what is averaged is what was admitted. Seen is in how many ways of replacing it a value that nobody
+admitted reaches the global model, or `verify` calls a replaced update good. The control is the same in a folder that
+takes the same mtime and size for the same object, as all folders did up to commit 2dafca3.
+"""
+
+import json
+import mmap
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+
+from fedbucket.aggregator import rounds
+from fedbucket.aggregator.inspection import verify
+from fedbucket.aggregator.rounds import Parent
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import CohortUnreadable, VersionMismatch
+from fedbucket.exchange.settings import FederationSettings, validate
+from fedbucket.exchange.stores import READ_LIMIT, ObjectInfo
+from fedbucket.exchange.stores.file import FileStore
+from fedbucket.exchange.weights import layout
+
+SETTINGS = validate(
+    FederationSettings,
+    {
+        "name": "orchard",
+        "rounds": 2,
+        "round": {"quorum": 2, "deadline": "1h", "max_update_norm": 1.0},
+        "train": {"learning_rate": 1.0},
+        "privacy": {"mechanism": "none"},
+        "client": [{"id": "alder", "examples": 5}, {"id": "birch", "examples": 5}],
+    },
+    "case",
+)
+NEVER_ADMITTED = np.array([np.nan, 1e30, 1e30, 7], "<f4").tobytes()  # the bound on the norm is 1
+_BIRCH = keys.Answer(SETTINGS.name, "birch", 0)
+Replace = Callable[[bytes], None]
+
+
+class Trusting(FileStore):
+    """A folder as it was: a version is mtime and size, and the mean trusts it."""
+
+    def _info(self, key: str, status: os.stat_result) -> ObjectInfo:
+        info = super()._info(key, status)
+        return replace(info, version=f"{info.created}-{info.size}", forgeable=False)
+
+    def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
+        self._compare(key, version)
+        return super().read(key, None, limit)
+
+    def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
+        self._compare(key, version)
+        super().read_into(key, offset, buffer)
+
+    def _compare(self, key: str, version: str | None) -> None:
+        if version not in (None, self.stat(key).version):
+            raise VersionMismatch(key)
+
+
+@contextmanager
+def in_place(path: Path) -> Iterator[Replace]:
+    """Write over the file, and set back its times."""
+
+    def write(data: bytes) -> None:
+        status = path.stat()
+        with path.open("r+b") as file:
+            file.write(data)
+        os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+    yield write
+
+
+@contextmanager
+def renamed_over(path: Path) -> Iterator[Replace]:
+    """Put another file of the same size and times in its place."""
+
+    def write(data: bytes) -> None:
+        status, other = path.stat(), path.with_suffix(".other")
+        other.write_bytes(data)
+        os.utime(other, ns=(status.st_atime_ns, status.st_mtime_ns))
+        other.replace(path)
+
+    yield write
+
+
+@contextmanager
+def mapped(path: Path) -> Iterator[Replace]:
+    """Write into the file's memory, mapped before it was admitted: no time changes, not even the ctime."""
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+        memory[:] = memory[:]  # from now on the system notices no more writing here, until it has written this down
+
+        def write(data: bytes) -> None:
+            memory[:] = data
+
+        yield write
+
+
+WAYS = (in_place, renamed_over, mapped)
+
+
+def upload(bucket: FileStore, client: str, value: float) -> bytes:
+    """Upload a client's update; return its bytes."""
+    metadata = {"federation": SETTINGS.name, "round": "0", "client": client}
+    data = layout.dump({"weight": np.full(4, value, np.float32)}, metadata)
+    bucket.create(str(keys.Answer(SETTINGS.name, client, 0)), data)
+    return data
+
+
+def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) -> tuple[bool, str | None]:
+    """Replace an admitted update; return whether that went unnoticed, and the error by which it was refused."""
+    parent, refused_by = Parent(bucket, lambda url: bucket, time_limit=0), None
+    model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": SETTINGS.name, "round": "0"})
+    rounds.start(bucket, SETTINGS, model)
+    upload(bucket, "alder", 0.1)
+    admitted = upload(bucket, "birch", 0.2)
+    replaced = admitted[: -len(NEVER_ADMITTED)] + NEVER_ADMITTED
+    with way(bucket.root / str(_BIRCH)) as write:
+        for client in SETTINGS.roster:
+            rounds.record(parent, keys.Answer(SETTINGS.name, client, 0))
+        write(replaced)
+        try:
+            rounds.aggregate(parent, SETTINGS.name, 0, "a sweep")
+        except CohortUnreadable as error:
+            refused_by = type(error).__name__
+            write(admitted)
+            rounds.aggregate(parent, SETTINGS.name, 0, "the next sweep")
+            write(replaced)
+    made = layout.load(bucket.read(str(keys.Model(SETTINGS.name, 1))))["weight"]
+    sound = np.allclose(made, 0.15)
+    return not sound or next(verify(bucket, SETTINGS.name)).verdict != "bad", refused_by
+
+
+def main() -> int:
+    """Print what comes of it; return 0 if the claim holds."""
+    with TemporaryDirectory() as folder:
+        seen = [attack(FileStore(Path(folder) / way.__name__), way) for way in WAYS]
+        control = [attack(Trusting(Path(folder) / f"{way.__name__} trusted"), way) for way in WAYS]
+    refusals = {refused_by for _, refused_by in seen}
+    found = {
+        "case": "swap",
+        "claimed": 0,
+        "seen": sum(unnoticed for unnoticed, _ in seen),
+        "control": sum(unnoticed for unnoticed, _ in control),
+        "refused_by": refusals.pop() if len(refusals) == 1 else None,
+    }
+    print(json.dumps(found))
+    return 0 if found["seen"] == 0 and found["refused_by"] else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,133 @@
+"""A round is released once, whatever private state loses of it while its account stays whole."""
+
+import json
+from collections.abc import Callable
+
+import pytest
+
+from fedbucket.client.ledger.ledger import ENTRY, Ledger, Spending
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.errors import LedgerError
+from fedbucket.exchange.weights import layout
+from tests.security.regressions import lost_release
+from tests.support.federations.arithmetic import FIRST
+from tests.support.federations.private import LEDGER, MECHANISMS, RELEASE, UPDATE, WITHDRAWN, Private, agreed
+from tests.support.stores.buckets import Bucket
+
+LAST = str(keys.Release("orchard", 1))
+every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
+
+
+def test_the_case_is_refused_and_its_control_is_not(capsys: pytest.CaptureFixture[str]) -> None:
+    lost_release.main()
+    found = json.loads(capsys.readouterr().out)
+    assert found == {"case": "lost_release", "claimed": 1, "seen": 1, "control": 4, "refused_by": "LedgerError"}
+
+
+@pytest.mark.lengthy
+@every_mechanism
+@pytest.mark.parametrize("new_models", [False, True], ids=["same model", "new models"])
+def test_a_lost_release_is_not_drawn_again(mechanism: str, new_models: bool) -> None:
+    assert lost_release.ask_again(mechanism, lost_release.lose, new_models) == (1, 1, "LedgerError")
+
+
+def truncated(state: Bucket) -> bytes:
+    return state.read(LAST)[:-3]
+
+
+def emptied(state: Bucket) -> bytes:
+    return b""
+
+
+def of_the_round_before(state: Bucket) -> bytes:
+    return state.read(str(keys.Release("orchard", 0)))
+
+
+def without_its_entry(state: Bucket) -> bytes:
+    metadata = dict(layout.layout_of(state.read(LAST)).metadata)
+    del metadata[ENTRY]
+    return layout.dump(layout.load(state.read(LAST)), metadata)
+
+
+OTHERS = [truncated, emptied, of_the_round_before, without_its_entry]
+
+
+@pytest.fixture(params=["noted", "not noted"])
+def answered(request: pytest.FixtureRequest) -> Private:
+    """A federation in which alder has released two rounds, and whose parent has lost the second answer.
+
+    Not noted: alder died before it had the digest of that release in its account, or the account has lost its end.
+    """
+    federation = Private(agreed("example", rounds=3))
+    federation.start()
+    federation.deliver_until(keys.Answer("orchard", "alder", 1))
+    federation.parent_bucket.remove(str(keys.Answer("orchard", "alder", 1)))
+    if request.param == "not noted":
+        federation.states["alder"].remove(f"{LEDGER}000004.json")
+    return federation
+
+
+@pytest.mark.parametrize("other", OTHERS, ids=lambda other: other.__name__)
+def test_what_lies_in_place_of_a_release_does_not_leave(answered: Private, other: Callable[[Bucket], bytes]) -> None:
+    state, uploads = answered.states["alder"], answered.uploads()
+    state.replace(LAST, other(state))
+    with pytest.raises(LedgerError, match=rf"{LAST} in|has SHA-256"):
+        answered.train(round_=1)
+    assert answered.uploads() == uploads
+
+
+def test_another_draw_under_the_same_charge_does_not_leave() -> None:
+    federation = Private(agreed("example")).opened()
+    federation.train()
+    uploads, state = federation.uploads(), federation.states["alder"]
+    state.replace(RELEASE, layout.dump(FIRST, layout.layout_of(state.read(RELEASE)).metadata))
+    federation.parent_bucket.remove(UPDATE)
+    with pytest.raises(LedgerError, match=r"has SHA-256 .*, got"):
+        federation.train()
+    assert federation.uploads() == uploads
+
+
+def test_a_release_that_is_still_there_leaves_again_unchanged(answered: Private) -> None:
+    uploads, charges = answered.uploads(), answered.charges()
+    answered.train(round_=1)
+    assert (answered.uploads(), answered.charges()) == (uploads, charges)
+    assert answered.learners["alder"].calls == [0, 1]
+
+
+def test_a_release_whose_charge_was_lost_from_the_end_of_the_account_does_not_leave(answered: Private) -> None:
+    for number in (3, 4):
+        answered.states["alder"].remove(f"{LEDGER}{number:06d}.json")
+    with pytest.raises(LedgerError, match="missing from the privacy ledger; restore"):
+        answered.train(round_=1)
+
+
+def test_a_lost_withdrawal_is_made_again_and_costs_nothing() -> None:
+    federation = Private(agreed("example")).opened()
+    federation.granted(0.5)
+    for _ in range(2):
+        federation.train()
+        federation.states["alder"].remove(WITHDRAWN)
+        federation.parent_bucket.remove(str(keys.Answer("orchard", "alder", 0, withdrawn=True)))
+    assert [len(digests) for digests in federation.uploads().values()] == [1]
+    assert federation.charges() == []
+    federation.granted(50.0)
+    federation.train()
+    assert federation.charges() == [("orchard", 0)], "with more budget the round is released after all, and paid for"
+
+
+def test_what_an_earlier_version_charged_leaves_from_its_file_or_not_at_all() -> None:
+    """Its entries name no model, and it noted no digests: nobody can tell whether a missing release had left."""
+    federation = Private(agreed("example")).opened()
+    mechanism, state = mechanism_of(federation.settings, "alder"), federation.states["alder"]
+    assert mechanism is not None
+    earlier = Spending("orchard", federation.settings.sha256, 0, "ornstein-uhlenbeck", mechanism.events)
+    entry = Ledger(state, "data").charge(federation.client("alder").settings.budget, earlier)
+    with pytest.raises(LedgerError, match="is lost, but the privacy ledger has charged it"):
+        federation.train()
+    assert federation.uploads() == {}
+    state.create(RELEASE, release := layout.dump(FIRST, {ENTRY: entry}))
+    federation.train()
+    assert federation.parent_bucket.read(UPDATE) == release
+    assert Ledger(state, "data").chain().released == {entry: sha256(release)}

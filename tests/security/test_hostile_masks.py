@@ -1,0 +1,161 @@
+"""What one client can do to a run with secure aggregation by what it uploads: nothing that stops the others."""
+
+import json
+import os
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.aggregator.rounds import Parent
+from fedbucket.client import rounds as client_rounds
+from fedbucket.exchange import keys
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.errors import NotFound, VersionMismatch
+from fedbucket.exchange.records import Outcome, Receipt
+from fedbucket.exchange.stores import Store
+from fedbucket.exchange.stores.file import FileStore
+from fedbucket.exchange.weights import layout
+from tests.security.regressions.swap import mapped
+from tests.support.federations.arithmetic import model_file
+from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import WatchedStore
+
+HONEST = list(FIVE[1:])
+ANSWER = keys.UnmaskAnswer("orchard", "alder", 0)
+
+
+def after_uploads() -> MaskedFederation:
+    """Return a federation of one round whose clients have uploaded, and whose parent has seen nothing of it."""
+    federation = MaskedFederation(masked_settings(rounds=1)).start()
+    for client in FIVE:
+        client_rounds.train(federation.client(client), "orchard", 0)
+    return federation
+
+
+def replaced(federation: MaskedFederation, key: keys.Key, data: bytes) -> None:
+    """Let a client have created its object with other content."""
+    federation.parent_bucket.remove(str(key))
+    federation.parent_bucket.create(str(key), data)
+
+
+@pytest.mark.parametrize("body", [None, "", "a" * 63, "A" * 64, "a" * 64 + "\n"])
+def test_an_update_that_names_no_body_is_rejected_and_stops_nobody(body: str | None) -> None:
+    federation, key = after_uploads(), keys.Answer("orchard", "alder", 0)
+    upload = federation.parent_bucket.read(str(key))
+    metadata = {name: text for name, text in layout.layout_of(upload).metadata.items() if name != "body"}
+    named = metadata if body is None else metadata | {"body": body}
+    replaced(federation, key, layout.dump(layout.load(upload), named))
+    federation.offline.add("alder")
+    federation.run()
+    assert federation.summary(0).rejected == {"alder": "metadata"}
+    assert federation.summary(0).averaged == tuple(HONEST)
+
+
+@pytest.mark.parametrize("at", range(4))
+def test_what_is_admitted_in_a_folder_is_what_was_checked(
+    at: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The update is replaced before one of the parent's requests for it, and no time tells."""
+    monkeypatch.setattr(os, "fsync", lambda file: None)  # what a loss of power leaves is no question here
+    bucket, key = FileStore(tmp_path), keys.Answer("orchard", "alder", 0)
+    for name, data in contents(after_uploads().parent_bucket).items():
+        bucket.create(name, data)
+    sound, requests = bucket.read(str(key)), count()
+    with mapped(tmp_path / str(key)) as write:
+
+        def before(call: str) -> int:
+            if call == f"read_into {key}" and next(requests) == at:
+                write(sound.replace(b'"body"', b'"none"'))
+            return 0
+
+        parent = Parent(WatchedStore(bucket, before, lambda number: None), lambda _: bucket, time_limit=0)
+        with suppress(VersionMismatch):
+            parent_rounds.record(parent, key)
+            receipt = str(keys.Receipt("orchard", 0, "alder"))
+            update = Receipt.from_bytes(bucket.read(receipt), receipt).update
+            assert update is None or update.sha256 == sha256(sound)
+
+
+def test_a_spoiled_sum_leaves_a_model_that_can_be_trained() -> None:
+    """Nobody sees which update spoils a sum. An infinity would be the last model that anyone trains."""
+    settings, first = masked_settings(rounds=1), {"layer.weight": np.zeros(3, np.float16)}
+    federation = MaskedFederation(settings)
+    parent_rounds.start(federation.parent_bucket, settings, model_file(settings, 0, first))
+    for client in FIVE:
+        client_rounds.train(federation.client(client), "orchard", 0)
+    key = keys.Answer("orchard", "alder", 0)
+    upload = federation.parent_bucket.read(str(key))
+    tensors = dict(layout.load(upload))
+    tensors["masked"] = tensors["masked"] + np.uint64(2**62)
+    replaced(federation, key, layout.dump(tensors, layout.layout_of(upload).metadata))
+    federation.offline.add("alder")
+    federation.run()
+    assert federation.summary(0).averaged == FIVE
+    np.testing.assert_array_equal(layout.load(federation.models[1])["layer.weight"], np.float16(65504))
+
+
+def of_another(field: str, value: object) -> Any:
+    return lambda answer: json.dumps(json.loads(answer) | {field: value}).encode()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        of_another("round", 7),
+        of_another("federation", "vineyard"),
+        of_another("client", "birch"),
+        lambda answer: answer + b" " * 2**20,
+        lambda _: b"[" * 100_000,
+    ],
+    ids=["round", "federation", "client", "huge", "deep"],
+)
+def test_an_answer_that_is_none_for_the_round_does_not_count_and_stops_nobody(change: Any) -> None:
+    federation = after_uploads()
+    federation.sweep_parent()
+    for client in FIVE:
+        client_rounds.unmask(federation.client(client), "orchard", 0)
+    replaced(federation, ANSWER, change(federation.parent_bucket.read(str(ANSWER))))
+    parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
+    outcome = str(keys.Outcome("orchard", 0))
+    assert sorted(Outcome.from_bytes(federation.parent_bucket.read(outcome), outcome).answers) == HONEST
+    assert len(federation.models) == 2
+
+
+def test_a_complaint_that_costs_no_round_leaves_nobody_out() -> None:
+    """Otherwise one client, by a lie and then by silence, takes two from a federation that can spare one."""
+    federation = MaskedFederation(masked_settings(rounds=2)).start()
+    federation.deliver_until(keys.UnmaskTicket("orchard", 0))
+    federation.events.clear()
+    for client in FIVE:
+        client_rounds.unmask(federation.client(client), "orchard", 0)
+    lie = json.loads(federation.parent_bucket.read(str(ANSWER)))
+    lie["shares"]["birch"] = None
+    replaced(federation, ANSWER, json.dumps(lie).encode())
+    federation.offline.add("alder")
+    federation.run()
+    assert [federation.summary(round_).averaged for round_ in range(2)] == [FIVE, tuple(HONEST)]
+
+
+def test_an_inbox_that_fails_for_ever_stops_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    federation = after_uploads()
+    open_inbox = federation._open_inbox
+
+    def lost(url: str) -> Store:
+        if "alder" in url:
+            raise NotFound(url)
+        return open_inbox(url)
+
+    monkeypatch.setattr(federation, "_open_inbox", lost)
+    with pytest.raises(ExceptionGroup):
+        federation.sweep_parent()
+    for client in HONEST:
+        client_rounds.unmask(federation.client(client), "orchard", 0)
+    federation.clock.advance(federation.parent.time_limit)
+    federation.sweep_parent()
+    assert len(federation.models) == 2

@@ -1,0 +1,51 @@
+"""One client uploads random words under its mask: nobody can name it, and the sum does not become a model."""
+
+import numpy as np
+import pytest
+
+from fedbucket.aggregator.inspection import status, verify
+from fedbucket.client import rounds as client_rounds
+from fedbucket.exchange.weights import layout
+from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.settings import PRIVATE
+
+UNIFORM = {"name": "fedavg", "weights": "uniform"}
+
+
+def spoil(federation: MaskedFederation, client: str, round_: int) -> None:
+    """Let a client upload random words in place of its masked difference, and then do what is asked of it."""
+    if (uploaded := client_rounds.train(federation.client(client), "orchard", round_)) is None:
+        client_rounds.unmask(federation.client(client), "orchard", round_)
+        return
+    key = str(uploaded)
+    upload = federation.parent_bucket.read(key)
+    tensors = dict(layout.load(upload))
+    words = tensors["masked"]
+    tensors["masked"] = np.random.default_rng(round_).integers(0, 2**32, words.shape, np.uint64).astype(words.dtype)
+    federation.parent_bucket.remove(key)
+    federation.parent_bucket.create(key, layout.dump(tensors, layout.layout_of(upload).metadata))
+
+
+@pytest.mark.parametrize("strategy", [UNIFORM, {"name": "fedadam", "learning_rate": 0.1, "weights": "uniform"}])
+def test_a_sum_that_honest_clients_cannot_have_is_void_with_the_reason_and_the_run_goes_on(strategy) -> None:
+    federation = MaskedFederation(masked_settings(rounds=3, privacy=PRIVATE, strategy=strategy)).start()
+    federation.instead["alder", 1] = lambda: spoil(federation, "alder", 1)
+    federation.run()
+    summaries = [federation.summary(round_) for round_ in range(3)]
+    assert [summary.averaged for summary in summaries] == [FIVE, (), FIVE]
+    assert [summary.void_because for summary in summaries] == [None, "norm", None]
+    before, after = (layout.load(federation.models[round_]) for round_ in (1, 2))
+    for name, tensor in before.items():
+        np.testing.assert_array_equal(after[name], tensor)
+    assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 3
+
+
+def test_who_spoils_every_sum_ends_the_run_after_three_rounds_for_which_the_others_pay() -> None:
+    federation = MaskedFederation(masked_settings(rounds=9, privacy=PRIVATE, strategy=UNIFORM)).start()
+    for round_ in range(9):
+        federation.instead["alder", round_] = lambda round_=round_: spoil(federation, "alder", round_)
+    federation.run()
+    ending = federation.ending()
+    assert (ending.reason, ending.round) == ("void", 3)
+    found = status(federation.parent_bucket, "orchard").last_void
+    assert found == "the sum is larger than honest clients can make it: an update is corrupt, and masks hide whose"

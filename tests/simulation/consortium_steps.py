@@ -1,0 +1,22 @@
+"""One randomly chosen step of a simulated consortium."""
+
+from fedbucket.client.studies import relay
+from tests.support.settings import CLIENTS
+from tests.support.stores.watched import tolerated
+from tests.support.studies.consortium import TIME_LIMIT
+
+
+def step(consortium, random):
+    """Let one function run: for an event, which may be lost or come again, or for a timer."""
+    with tolerated():
+        if consortium.events and random.random() < 0.8:
+            event = consortium.events.pop(random.randrange(len(consortium.events)))
+            consortium.events += [event] * (random.random() < 0.1)
+            if random.random() > 0.1:
+                consortium.deliver(event)
+            return
+        consortium.clock.advance(TIME_LIMIT)
+        if (party := random.choice([*CLIENTS, None])) is None:
+            consortium.sweep_parent()
+        elif party not in consortium.offline:
+            relay.sweep(consortium.member(party))

@@ -1,0 +1,167 @@
+"""What people are shown and asked: at `join`, in a review, on a sheet, and about a further study."""
+
+import json
+import re
+
+import pytest
+
+from fedbucket.commands import approve, join
+from fedbucket.consortium import decisions
+from fedbucket.consortium.changes import describe_changes
+from fedbucket.consortium.member_access import open_member, refresh_study
+from fedbucket.consortium.review import review_study
+from fedbucket.consortium.study_text import describe_study
+from fedbucket.exchange.errors import ConsentRefused
+from fedbucket.exchange.promise import epsilon_if_masks_fail
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.settings import by_path, read_client
+from tests.support.data.tables import NUMERIC, PATIENTS, schema, table_settings
+from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, read_json, run, text
+from tests.support.studies.parties import Parties
+
+NO_PRIVACY = {"mechanism": "none"}
+FIRST = "start federation.toml --purpose Audit"
+
+
+@pytest.fixture
+def parties(tmp_path):
+    parties = Parties(tmp_path)
+    parties.parent("invite federation.toml --name cardio --coordinator 'Heart <Network>'")
+    return parties
+
+
+def test_a_member_that_requires_privacy_cannot_approve_a_study_without(parties):
+    parties.join("basel", "--require-dp")
+    parties.admit("basel", "genoa")  # joining again keeps the choice
+    parties.parent(FIRST)
+    parties.parent(f"{FIRST} --name open --set 'privacy={{mechanism=\"none\"}}'")
+    flags = f"--yes --fingerprint {parties.members.fingerprint}"
+    assert "has no differential privacy" in parties.run("basel", f"approve client.toml open {flags}", 1)
+    parties.run("genoa", f"approve client.toml open {flags}")
+    parties.run("basel", f"approve client.toml readmission {flags}")
+    parties.join("basel", "--no-require-dp")
+    parties.run("basel", f"approve client.toml open {flags}")
+
+
+@pytest.mark.parametrize(("answer", "accepted"), [(True, ("dp-sgd", "ornstein-uhlenbeck")), (False, None)])
+def test_an_interactive_join_offers_that_once(parties, monkeypatch, answer, accepted):
+    answers = [answer]
+    monkeypatch.setattr(join, "is_interactive", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda *_, **__: answers.pop())
+    monkeypatch.setattr("click.prompt", lambda *_, **__: 0)
+    parties.join("basel"), parties.join("basel")
+    assert read_client(parties.root / "basel/client.toml").consortium[0].mechanisms == accepted
+
+
+@pytest.mark.parametrize(("requires_dp", "answer", "min_rows"), [(False, 11, 11), (False, 0, None), (True, 11, None)])
+def test_an_interactive_join_offers_a_minimum_for_exact_studies(parties, monkeypatch, requires_dp, answer, min_rows):
+    answers = [answer]
+    monkeypatch.setattr(join, "is_interactive", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda *_, **__: requires_dp)
+    monkeypatch.setattr("click.prompt", lambda *_, **__: answers.pop())
+    parties.join("basel"), parties.join("basel")
+    assert read_client(parties.root / "basel/client.toml").min_rows == min_rows
+
+
+def test_a_study_without_privacy_needs_an_answer_of_its_own(tmp_path, monkeypatch):
+    grove = MemberFolders(tmp_path)
+    grove.start(privacy=NO_PRIVACY)
+    member = open_member(grove.file("alder"))
+    review = review_study(member, refresh_study(member, "grove.first"), None)
+    with pytest.raises(ConsentRefused, match="no differential privacy"):
+        decisions.approve(member, review, [], grove.fingerprint, "tester", 60)
+    monkeypatch.setattr(approve, "is_interactive", lambda: True)
+    words = ("approve", grove.file("alder"), "--fingerprint", grove.fingerprint)
+    assert run(*words, input="first\nn\n").exit_code == run(*words, input="y\ny\n").exit_code == 1
+    assert run(*words, input="first\ny\n").exit_code == 0
+
+
+def test_the_review_shows_every_value_of_the_schema_and_of_privacy():
+    survival = {"time": "days", "event": "1", "grid": [3.5, 71.25], "group": "ward", "ridge": 0.375, "ties": "breslow"}
+    inputs = PATIENTS | {
+        "age": NUMERIC | {"range": [17, 113], "centre": 61.5, "scale": 14.25, "missing": 58.5},
+        "days": NUMERIC,
+        "seen": {"kind": "date", "format": "%d.%m.%Y"},
+    }
+    settings = table_settings(rounds=8, table=schema(inputs, model="survival", survival=survival))
+    shown = str(describe_study(settings, brief=False))
+    values = by_path(settings.model_dump(mode="json", include={"table", "privacy", "round"}, exclude_none=True))
+    assert [path for path, value in values.items() if f"= {json.dumps(value)}" not in shown.replace('": ', " = ")] == []
+    assert "71.25" in str(describe_study(settings, brief=True))
+
+
+def test_changes_are_sentences():
+    earlier = table_settings()
+    table = schema({"age": NUMERIC, "ph": NUMERIC}, include={"age": {"at_least": 18.0}})
+    later = table_settings("abd", privacy=PRIVACY | {"epsilon": 6.0}, table=table)
+    assert [change.sentence for change in describe_changes(earlier, later)] == [
+        "c is left out",
+        "d is added",
+        "The column 'ward' is no longer read",
+        "Rows now need age ≥ 18",
+        "The privacy loss ε rises from 4 to 6",
+    ]
+
+
+def test_the_sheet_of_a_study_and_of_its_draft_say_who_coordinates_what_epsilon_means_and_what_is_kept(parties):
+    parties.run("parent", "sheet federation.toml --purpose Audit --coordinator 'Heart <Network>'")
+    parties.admit("basel", "genoa")
+    parties.parent(FIRST)
+    parties.run("basel", "approve client.toml --show")
+    for sheet in ("parent/draft-readmission.html", "basel/approval-cardio.readmission.html"):
+        page = (parties.root / sheet).read_text()
+        for fact in ("Heart &lt;Network&gt;", "Audit", "more than 54.6 times as likely", "until it deletes them"):
+            assert fact in page, sheet
+
+
+def test_a_grown_consortium_is_told_why_its_fallback_is_weaker_and_what_keeps_it(parties):
+    parties.admit("basel", "genoa", "lyon")
+    parties.parent(FIRST)
+    parties.admit("porto", "quito", "riga", "sofia")
+    refusal = parties.parent("start --from readmission --name next", 1)
+    assert "The guarantee stays ε = 4" in refusal
+    assert "--without porto" in refusal
+    parties.parent(
+        f"start --from readmission --name next {re.search(r'--set privacy.epsilon=[0-9.]*[0-9]', refusal)[0]}"
+    )
+    first, second = (
+        epsilon_if_masks_fail(read_settings(parties.store, f"cardio.{each}")) for each in ("readmission", "next")
+    )
+    assert 0.98 * first < second <= first
+
+
+@pytest.mark.parametrize(("budget", "further"), [(3.9, 0), (5.9, 1), (10.0, 4)])
+def test_studies_counts_how_many_more_the_budget_allows(tmp_path, budget, further):
+    grove = MemberFolders(tmp_path, budget=budget)
+    grove.start()
+    count = lambda: read_json("studies", grove.file("alder"))["budget"]["further_studies"]["count"]  # noqa: E731
+    assert count() == further
+    approved = [grove.approve("alder").exit_code == 0]
+    assert count() == max(further - 1, 0)
+    for number in range(further):
+        grove.start(f"next-{number}")
+        approved.append(grove.approve("alder", f"next-{number}").exit_code == 0)
+    assert approved == [True] * further + [False]
+
+
+@pytest.mark.lengthy
+def test_after_a_survival_study_a_member_evaluates_and_predicts(tmp_path):
+    grove = MemberFolders(tmp_path)
+    for client in ("alder", "birch"):
+        rows = [
+            f"{'yes' if n % 2 else 'no'},{'yes' if n % 7 else 'no'},{1 + n % 13 + 6 * (1 - n % 2)}" for n in range(400)
+        ]
+        (tmp_path / client / "rows.csv").write_text("\n".join(["smoker,sick,days", *rows]))
+    survival = {"time": "days", "event": "yes", "grid": [5, 10, 20]}
+    table = TABLE | {"model": "survival", "survival": survival, "columns": TABLE["columns"] | {"days": NUMERIC}}
+    grove.start(table=table, privacy=NO_PRIVACY, rounds=6)
+    grove.approve("alder"), grove.approve("birch")
+    grove.step(13)
+    for client in ("alder", "birch"):
+        found = read_json("client", "evaluate", grove.file(client))
+        assert (found["federated"]["rows"], found["held_out"]) == (400, False)
+        assert 0.6 < found["federated"]["metrics"]["concordance"] < 0.8
+        assert "without noise" in found["privacy"]
+    assert "without noise" in text(run("client", "evaluate", grove.file("alder")))
+    predicted = run("predict", tmp_path / "alder/models/grove.first", tmp_path / "alder/rows.csv")
+    assert len(predicted.stdout.splitlines()) == 401

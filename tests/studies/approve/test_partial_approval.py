@@ -1,0 +1,82 @@
+"""A partial approval is a limit that every party knows, and nobody pays for rounds that cannot give a model."""
+
+import pytest
+
+from fedbucket.aggregator import inspection
+from fedbucket.aggregator.studies import propose
+from fedbucket.client.studies import relay
+from fedbucket.consortium.status_text import status_table
+from fedbucket.exchange import keys
+from fedbucket.exchange.approved_rounds import count_rounds_for_model
+from fedbucket.exchange.consortium import Opening, read_opening
+from fedbucket.exchange.errors import ConsentRefused
+from fedbucket.exchange.settings import Budget
+from fedbucket.operations.start import first_table_model
+from fedbucket.runs.watch import status_of
+from tests.support.data.tables import PATIENTS, PRIVACY, schema
+from tests.support.settings import CLIENTS
+from tests.support.studies.consortium import MASKED, Consortium
+
+
+def approve_partly(consortium, settings, rounds):
+    consortium.approve(settings, "alder", rounds=rounds)
+    consortium.approve(settings, *settings.roster[1:])
+
+
+def table_study():
+    consortium = Consortium(budget=Budget(unit="example", adjacency="add-or-remove", epsilon=9.0, delta=1e-5))
+    settings = consortium.settings(privacy=PRIVACY, table=schema(PATIENTS), terms={"task_sha256": None})
+    propose(consortium.bucket, settings, first_table_model(settings))
+    return consortium, settings
+
+
+@pytest.mark.parametrize("sections", [{}, MASKED], ids=["plain", "masked"])
+@pytest.mark.parametrize("stays_online", [True, False])
+def test_the_others_finish_without_a_member_whose_rounds_are_over(sections, stays_online):
+    consortium = Consortium([*CLIENTS, "doug", "elm"])
+    settings = consortium.start(quorum=4, rounds=4, **sections)
+    approve_partly(consortium, settings, 2)
+    consortium.sweep_clients()
+    consortium.deliver_until(keys.Model(settings.name, 2))
+    consortium.offline = set() if stays_online else {"alder"}
+    consortium.settle()
+    assert consortium.ending(settings) == ("rounds", 4)
+    assert consortium.charged_rounds(settings)["alder"] == consortium.learners["alder"].calls == [0, 1]
+    assert {each.verdict for each in inspection.verify(consortium.bucket, settings.name)} == {"good"}
+    for store in (consortium.bucket, consortium.states["birch"]):
+        assert "approved only up to round 2: alder" in status_table(status_of(store, settings.name, None))
+
+
+def test_nobody_pays_for_a_round_that_cannot_have_a_quorum():
+    consortium = Consortium()
+    settings = consortium.start(rounds=5, **MASKED)
+    approve_partly(consortium, settings, 2)
+    consortium.settle()
+    assert consortium.ending(settings)[0] == "abandoned"
+    assert consortium.charged_rounds(settings) == {client: [0, 1] for client in CLIENTS}
+    consortium.assert_clean()
+
+
+def test_a_plan_whose_fitting_is_not_approved_ends_uncharged():
+    consortium, settings = table_study()
+    assert count_rounds_for_model(settings) == settings.total_rounds - 2
+    approve_partly(consortium, settings, settings.total_rounds - 3)
+    consortium.settle()
+    assert consortium.ending(settings) == ("declined", 0)
+    assert read_opening(consortium.bucket, settings.name).declined == {"alder": "budget"}
+    assert not any(consortium.charged_rounds(settings).values())
+    consortium.assert_clean()
+
+
+@pytest.mark.parametrize(("shown", "reason"), [(1, "too few of its rounds"), (None, "not signed")])
+def test_a_parent_can_neither_ignore_nor_hide_the_limit(shown, reason):
+    consortium, settings = table_study()
+    approve_partly(consortium, settings, 1)
+    consortium.sweep_clients()
+    uploaded = {client: consortium.bucket.read(str(keys.Decision(settings.name, client))) for client in CLIENTS}
+    ready = {client: relay.Decision.from_bytes(data, client) for client, data in uploaded.items()}
+    ready["alder"] = ready["alder"].model_copy(update={"rounds": shown})
+    opening = Opening(federation=settings.name, outcome="started", ready=ready, declined={}, silent=())
+    consortium.bucket.create(str(keys.Opening(settings.name)), opening.to_bytes())
+    with pytest.raises(ConsentRefused, match=reason):
+        relay.prepare_study(consortium.member("birch"), settings.name)

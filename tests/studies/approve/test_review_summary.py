@@ -1,0 +1,78 @@
+"""The summary of a review: short, from the settings, and with every warning that may not be folded away."""
+
+import html
+
+import pytest
+
+from fedbucket.consortium.review_summary import summarize_study
+from fedbucket.exchange.documents import sha256
+from tests.support.studies.member_folders import PRIVACY, TABLE, WEIGHTS, MemberFolders, run, text
+
+NO_PRIVACY = {"mechanism": "none"}
+COUNT = {name: value for name, value in TABLE.items() if name != "holdout"} | {"model": "counts", "method": 2}
+
+
+@pytest.fixture(scope="module")
+def grove(tmp_path_factory):
+    return MemberFolders(tmp_path_factory.mktemp("summary"), clients=("alder", "birch", "cedar"), budget=30.0)
+
+
+def print_summary(grove, study):
+    """Return what `approve` prints before it finds that it cannot ask."""
+    return " ".join(run("approve", grove.file("alder"), study).stdout.split())
+
+
+@pytest.mark.parametrize(
+    ("study", "sections", "warning"),
+    [
+        ("exact", {"privacy": NO_PRIVACY}, "no differential privacy. The coordinator can reconstruct single rows"),
+        ("trees", {"privacy": NO_PRIVACY, "table": TABLE | {"model": "trees"}}, "can reconstruct single rows"),
+        ("count", {"privacy": NO_PRIVACY, "table": COUNT, "rounds": 1}, "Exact sums can disclose individuals"),
+        ("sites", {"table": COUNT | {"per_site": True}, "rounds": 1}, "warning: Results are per site"),
+        ("weak", {"privacy": PRIVACY | {"epsilon": 12.0}}, "warning: ε = 12 is a weak guarantee"),
+        (
+            "masks",
+            {"privacy": PRIVACY | {"epsilon": 8.0}, "secure_aggregation": {}},
+            "aggregation fails, ε rises to",
+        ),
+        ("code", {"terms": {"task_sha256": sha256(b"")}, "table": None, "model": WEIGHTS}, "warning: Custom code"),
+        ("long", {"terms": {"purpose": "Why? " * 400, "coordinator": "We " * 60}}, "warning: The member list is new"),
+    ],
+)
+def test_a_summary_has_its_warnings(grove, study, sections, warning):
+    grove.start(study, **sections)
+    printed = print_summary(grove, study)
+    assert warning in printed
+
+
+def test_a_usual_study_has_no_warning(grove):
+    summary = summarize_study(grove.start("usual", secure_aggregation={}))
+    assert (summary.danger, summary.warnings) == (None, ())
+    assert "ε = 6.0 if secure aggregation fails" in str(summary.facts["Costs"])
+
+
+def test_labels_and_nouns_appear_only_as_the_coordinators_words_and_the_sheet_has_every_setting(grove):
+    columns = TABLE["columns"] | {"sick": TABLE["columns"]["sick"] | {"label": "Harmless"}}
+    include = {"smoker": {"one_of": ["yes"]}}
+    grove.start("words", table=TABLE | {"columns": columns, "noun": "invoice", "include": include})
+    summary = print_summary(grove, "words")
+    assert "'sick'" in summary
+    assert "Only rows where smoker is 'yes'" in summary
+    assert (summary.count("Harmless"), summary.count("invoice")) == (0, 0)
+    full = text(run("approve", grove.file("alder"), "words", "--show"))
+    sheet = html.unescape(grove.file("alder").with_name("approval-grove.words.html").read_text())
+    for shown in (full, " ".join(sheet.split())):
+        assert (shown.count("Harmless"), shown.count("invoice")) == (1, 1)
+        assert "'sick' has the label “Harmless”" in shown
+        assert "clip_norm = 1.0" in shown
+
+
+def test_a_study_without_privacy_qualifies_the_cost_of_later_ones(tmp_path):
+    grove = MemberFolders(tmp_path, clients=("alder",))
+    grove.sweep = lambda client: None
+    grove.start("open", privacy=NO_PRIVACY, table=COUNT, rounds=1)
+    grove.approve("alder")
+    run("parent", "run", "--parent", grove.bucket.url, "--once")
+    run("client", "run", grove.file("alder"), "--once")
+    grove.start("private")
+    assert "No overall guarantee: grove.open had no differential privacy" in print_summary(grove, "private")

@@ -1,0 +1,102 @@
+"""Costs as shares of a budget, the default ε of each kind of study, and what counts as weaker protection."""
+
+import re
+
+import pytest
+
+from fedbucket.client.ledger.shares import share_of_events
+from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps
+from fedbucket.consortium.budget_text import describe_typical_studies, format_left
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.settings import Budget, read_federation
+from tests.support.studies.member_folders import PRIVACY, WEIGHTS, MemberFolders, read_json, run, text
+from tests.support.studies.parties import Parties
+from tests.support.ui.visitor import Visitor
+
+# μ² of ε = 1, 2 and 4 over that of ε = 10, at δ = 1e-5. Balle and Wang's σ are 3.7306, 1.9938, 1.0812 and 0.49989.
+SHARES = {1.0: 0.017955, 2.0: 0.062861, 4.0: 0.213778}
+
+
+def budget_of(epsilon):
+    return Budget(unit="example", adjacency="add-or-remove", epsilon=epsilon, delta=1e-5)
+
+
+def test_the_shares_of_studies_add_up_to_that_of_the_ledger(tmp_path):
+    grove = MemberFolders(tmp_path, budget=10.0)
+    for epsilon in SHARES:
+        grove.start(f"at-{epsilon:g}", privacy=PRIVACY | {"epsilon": epsilon})
+        cost = read_json("approve", grove.file("alder"), "--yes", "--fingerprint", grove.fingerprint)["cost"]
+        assert cost["share"] == pytest.approx(SHARES[epsilon], rel=1e-3)
+    budget = read_json("studies", grove.file("alder"))["budget"]
+    assert {round(each["epsilon"], 3): each["share"] for each in budget["costs"]} == pytest.approx(SHARES, rel=1e-3)
+    assert budget["share_with_reservations"] == cost["share_after"] == pytest.approx(sum(SHARES.values()), rel=1e-3)
+    assert budget["share_spent"] == 0
+    assert "left: 71 %" in text(run("studies", grove.file("alder")))
+
+
+@pytest.mark.lengthy
+def test_a_ledger_with_dp_sgd_shows_its_total_epsilon_instead(tmp_path):
+    grove, code = MemberFolders(tmp_path, clients=("birch",), budget=10.0), b"import only_in_the_function\n"
+    (tmp_path / "birch/task.py").write_bytes(code)
+    privacy = PRIVACY | {"mechanism": "dp-sgd", "epsilon": 1.0, "sampling_probability": 0.25}
+    grove.start(terms={"task_sha256": sha256(code)}, table=None, model=WEIGHTS, privacy=privacy)
+    assert "The total rises to ε = 1.0 from 0.0; the budget is 10." in text(grove.approve("birch"))
+    page = Visitor(grove.file("birch")).overview().text
+    assert "ε = 1.0 of 10" in page
+    assert "%" not in re.sub("<[^>]+>", "", page)
+
+
+def test_steps_of_dp_sgd_have_no_share():
+    assert share_of_events([GaussianRelease(1.0), SampledSteps(0.01, 1.0, 10)], budget_of(10)) is None
+
+
+@pytest.mark.parametrize(
+    ("used", "left"), [(0, "100"), (0.001, ">99"), (0.451, "55"), (0.996, "<1"), (1, "0"), (2, "0")]
+)
+def test_what_is_left_is_never_rounded_to_all_or_nothing(used, left):
+    assert format_left(used).split() == [left, "%"]
+
+
+def test_a_small_budget_names_only_what_it_pays_for():
+    assert "1 validation (ε = 2), or 3 baseline tables" in describe_typical_studies(budget_of(2))
+    assert "model" not in describe_typical_studies(budget_of(2))
+    assert "does not pay" in describe_typical_studies(budget_of(0.5))
+
+
+@pytest.fixture(scope="module")
+def parties(tmp_path_factory):
+    parties = Parties(tmp_path_factory.mktemp("defaults"))
+    parties.invite()
+    parties.admit("basel", "genoa", "lyon")
+    parties.parent("start federation.toml --purpose Audit --name count --counts")
+    return parties
+
+
+def test_join_says_how_many_typical_studies_the_budget_allows(parties):
+    assert "4 models (ε = 4), or 15 validations (ε = 2), or 55 baseline tables (ε = 1)" in parties.join("basel")
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "epsilon"),
+    [
+        ("drafted", "federation.toml --purpose Audit --statistics", 1),
+        ("set", "federation.toml --purpose Audit --statistics --set privacy.epsilon=3", 3),
+        ("derived", "--from count --statistics", 1),  # without --allow-weaker
+    ],
+)
+def test_a_baseline_table_costs_epsilon_1_unless_another_is_set(parties, name, options, epsilon):
+    parties.parent(f"start {options} --name {name}")
+    assert read_settings(parties.store, f"cardio.{name}").guarantee.epsilon == epsilon
+
+
+@pytest.mark.parametrize("options", ["--statistics --set privacy.epsilon=1.5", "--set privacy.epsilon=1"])
+def test_more_than_its_kind_needs_is_still_weaker_protection(parties, options):
+    assert "instead of ε = 0.5" in parties.parent(f"start --from count --name larger {options}", 1)
+
+
+def test_a_new_validation_costs_epsilon_2(tmp_path):
+    rows = (f"0.{number % 9 + 1},{'yes' if number % 3 else 'no'}" for number in range(200))
+    (tmp_path / "rows.csv").write_text("\n".join(["risk,died", *rows]))
+    run("new", tmp_path / "check", "--from", tmp_path / "rows.csv", "--validate-column", "risk")
+    assert read_federation(tmp_path / "check/federation.toml").guarantee.epsilon == 2

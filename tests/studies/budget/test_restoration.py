@@ -1,0 +1,208 @@
+"""A ledger that was restored from a backup is noticed, and one command makes it true again."""
+
+import shutil
+
+import pytest
+
+from fedbucket.client.doctor_probe import _check_ledger
+from fedbucket.client.ledger.ledger import events_of
+from fedbucket.client.privacy.accounting import epsilon
+from fedbucket.client.studies import relay
+from fedbucket.client.studies.deciding import record_withdrawal
+from fedbucket.consortium.restoration import find_uncharged, restore_charges
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import LedgerError
+from fedbucket.exchange.stores import exists
+from tests.support.settings import PRIVATE
+from tests.support.stores.watched import Crash, CrashingStore, Unavailable
+from tests.support.studies.backups import back_up
+from tests.support.studies.consortium import Consortium
+from tests.support.studies.member_folders import MemberFolders, read_json, run, text
+
+
+def restore_all(consortium):
+    member = consortium.member("alder")
+    for study in find_uncharged(member):
+        restore_charges(member, study, "tester")
+
+
+def spent(consortium):
+    return epsilon(events_of(consortium.ledger("alder").read()[1]), 1e-5)
+
+
+def lose_a_study(when="before the approval", prefix="", **fields):
+    consortium = Consortium()
+    settings = consortium.start(quorum=2)
+    restore = back_up(consortium, prefix)
+    consortium.approve(settings, "alder", **fields)
+    consortium.approve(settings, "birch", "cedar")
+    if when == "after the approval":
+        restore = back_up(consortium, prefix)
+    consortium.settle()
+    true = spent(consortium)
+    restore()
+    return consortium, settings, true
+
+
+@pytest.mark.parametrize("prefix", ["", keys.LEDGERS], ids=["all state", "only the ledger"])
+@pytest.mark.parametrize("when", ["before the approval", "after the approval"])
+@pytest.mark.parametrize("rounds", [None, 2])
+def test_nothing_is_sent_until_the_approved_cost_is_restored(when, prefix, rounds):
+    consortium, _, true = lose_a_study(when, prefix, rounds=rounds)
+    second = consortium.start("second")
+    consortium.approve(second)
+    with pytest.raises(ExceptionGroup) as raised:
+        relay.sweep(consortium.member("alder"))
+    assert raised.group_contains(LedgerError, match=r"grove\.first.*privacy restore")
+    assert not exists(consortium.bucket, str(keys.Decision(second.name, "alder")))
+    assert [finding.sound for finding in _check_ledger(consortium.member("alder").client)] == [False]
+    restore_all(consortium)
+    assert spent(consortium) == pytest.approx(true)
+    consortium.settle()
+    assert consortium.charged_rounds(second)["alder"] == [0, 1, 2]
+
+
+def test_a_signed_decision_is_enough_when_the_updates_were_pruned():
+    consortium, settings, true = lose_a_study()
+    for round_ in range(3):
+        consortium.bucket.remove(str(keys.Answer(settings.name, "alder", round_)))
+    restore_all(consortium)
+    assert spent(consortium) == pytest.approx(true)
+
+
+def test_a_study_that_runs_stops_when_the_charges_of_another_are_lost():
+    consortium = Consortium()
+    first, second = consortium.start(quorum=2), consortium.start("second", quorum=2)
+    consortium.approve(second, "alder")
+    consortium.settle()
+    restore = back_up(consortium)
+    consortium.approve(first)
+    consortium.sweep_clients()
+    consortium.deliver_until(keys.Model(first.name, 1))
+    restore()
+    consortium.offline.add("alder")
+    consortium.approve(second, "birch", "cedar")
+    consortium.settle()
+    with pytest.raises(ExceptionGroup):
+        relay.sweep(consortium.member("alder"))
+    assert spent(consortium) == 0
+    restore_all(consortium)
+    consortium.offline.clear()
+    consortium.settle()
+    assert consortium.ending(first) == consortium.ending(second) == ("rounds", 3)
+    assert not exists(consortium.bucket, str(keys.Answer(first.name, "alder", 1)))
+    assert sorted(consortium.charged_rounds(first)["alder"]) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("case", ["declined", "no privacy"])
+def test_a_lost_study_that_cost_nothing_blocks_nothing(case):
+    consortium = Consortium()
+    restore = back_up(consortium)
+    settings = consortium.start(**{"privacy": {"mechanism": "none"}} if case == "no privacy" else {})
+    consortium.approve(settings, "alder", "birch")
+    consortium.approve(settings, "cedar", answer="declined" if case == "declined" else "ready")
+    consortium.settle()
+    restore()
+    assert find_uncharged(consortium.member("alder")) == []
+
+
+def test_a_parent_cannot_make_a_lost_study_cheaper():
+    consortium, settings, _ = lose_a_study()
+    cheaper = consortium.settings(quorum=2, privacy=PRIVATE | {"epsilon": 0.1})
+    consortium.bucket.remove(str(keys.Settings(settings.name)))
+    consortium.bucket.create(str(keys.Settings(settings.name)), cheaper.to_bytes())
+    with pytest.raises(LedgerError, match="cost is unknown"):
+        restore_all(consortium)
+
+
+@pytest.mark.parametrize("entry", [1, 2, 3])
+def test_an_interrupted_restoration_is_completed_by_a_second_one(entry):
+    consortium, settings, true = lose_a_study()
+    for round_ in (1, 2):
+        consortium.bucket.remove(str(keys.Answer(settings.name, "alder", round_)))
+    plan = Crash(f"create {keys.LedgerEntry('data', entry)}")
+    consortium.watch = lambda store: CrashingStore(store, plan)
+    with pytest.raises(Unavailable):
+        restore_all(consortium)
+    restore_all(consortium)
+    assert spent(consortium) == pytest.approx(true)
+
+
+@pytest.mark.parametrize("privacy", [PRIVATE, {"mechanism": "none"}], ids=["private", "exact"])
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["kept", "then deleted by the parent"])
+def test_a_withdrawal_survives_a_backup_from_before_it(privacy, is_deleted):
+    consortium = Consortium()
+    settings = consortium.start(quorum=2, privacy=privacy)
+    consortium.approve(settings)
+    consortium.sweep_clients()
+    consortium.deliver_until(keys.Model(settings.name, 0))
+    restore, alder = back_up(consortium), consortium.member("alder")
+    record_withdrawal(alder, settings.name, "tester")
+    relay.sweep(alder)
+    restore()
+    if is_deleted:
+        relay.sweep(alder)
+        consortium.bucket.remove(str(keys.Departure(settings.name, "alder")))
+    consortium.settle()
+    assert consortium.ending(settings) == ("rounds", 3)
+    assert not any(exists(consortium.bucket, str(keys.Answer(settings.name, "alder", each))) for each in range(3))
+    assert consortium.charged_rounds(settings)["alder"] == []
+    consortium.assert_clean()
+
+
+def test_a_second_approval_after_a_restored_backup_does_not_extend_the_signed_one():
+    consortium = Consortium()
+    settings = consortium.start(quorum=2)
+    restore = back_up(consortium)
+    consortium.approve(settings, "alder", rounds=1)
+    relay.sweep(consortium.member("alder"))
+    restore()
+    consortium.approve(settings)
+    consortium.settle()
+    assert consortium.charged_rounds(settings)["alder"] == [0]
+
+
+@pytest.mark.lengthy
+def test_a_restored_member_shows_its_withdrawal_before_its_next_poll(tmp_path):
+    grove = MemberFolders(tmp_path)
+    grove.start()
+    grove.approve("alder")
+    shutil.copytree(tmp_path / "alder", tmp_path / "backup")
+    run("withdraw", grove.file("alder"), "--yes")
+    shutil.rmtree(tmp_path / "alder")
+    (tmp_path / "backup").rename(tmp_path / "alder")
+    assert read_json("studies", grove.file("alder"))["studies"][0]["decision"] == "withdrawn"
+
+
+def test_an_idle_sweep_does_not_list_the_uploads():
+    consortium = Consortium()
+    consortium.approve(consortium.start())
+    consortium.start("waiting")
+    consortium.settle()
+    plan = Crash()
+    consortium.watch = lambda store: CrashingStore(store, plan)
+    relay.sweep(consortium.member("alder"))
+    assert plan.calls
+    assert not [call for call in plan.calls if "/updates/" in call and "departure" not in call and "_heart" not in call]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("client", ["alder", "birch"], ids=["own machine", "relayed"])
+def test_the_commands_report_and_restore_a_lost_study(tmp_path, client):
+    grove = MemberFolders(tmp_path, budget=5.0)
+    shutil.copytree(tmp_path / client, tmp_path / "backup")
+    grove.start(rounds=1)
+    grove.approve("alder"), grove.approve("birch")
+    grove.step(7)
+    shutil.rmtree(tmp_path / client)
+    (tmp_path / "backup").rename(tmp_path / client)
+    grove.start("second", rounds=1)
+    refused = grove.approve(client, "second")
+    assert refused.exit_code == 1
+    assert "privacy restore" in text(refused)
+    assert "grove.first" in read_json("studies", grove.file(client))["warning"]
+    assert run("privacy", "restore", grove.file(client)).exit_code == 1
+    assert run("privacy", "restore", grove.file(client), "--yes").exit_code == 0
+    found = read_json("studies", grove.file(client))
+    assert (found["warning"], found["budget"]["epsilon_spent"]) == (None, pytest.approx(4, rel=1e-3))
+    assert "Confirm with --partial" in text(grove.approve(client, "second"))

@@ -1,0 +1,103 @@
+"""A study without differential privacy says what it gives away, and every total of ε names it afterwards."""
+
+import shutil
+
+import pytest
+
+from fedbucket.client.ledger.without_dp import list_without_dp
+from fedbucket.client.studies import relay
+from fedbucket.consortium.balances import list_studies_without_dp
+from fedbucket.consortium.restoration import find_uncharged
+from fedbucket.exchange import keys
+from fedbucket.exchange.stores import exists
+from fedbucket.learners.kinds import kind_of
+from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_settings
+from tests.support.stores.watched import Crash, CrashingStore
+from tests.support.studies.backups import back_up
+from tests.support.studies.consortium import Consortium
+from tests.support.studies.member_folders import MemberFolders, read_json, run, text
+
+NO_PRIVACY = {"mechanism": "none"}
+CHOSEN_MODELS = {
+    "additive": {},
+    "glm": {"glm": {"family": "binomial"}},
+    "survival": {"survival": {"time": "days", "event": "1", "grid": [1.0, 2.0]}},
+    "validation": {"validation": {"column": "age"}},
+}
+
+
+@pytest.mark.parametrize("model", CHOSEN_MODELS)
+@pytest.mark.parametrize("privacy", [NO_PRIVACY, PRIVACY], ids=["exact", "private"])
+def test_exact_sums_under_a_chosen_model_warn_that_rows_can_be_reconstructed(model, privacy):
+    table = schema({"age": NUMERIC, "days": NUMERIC}, model=model, method=2, **CHOSEN_MODELS[model])
+    study = table_settings(table=table, privacy=privacy, rounds=1 if model == "validation" else 8)
+    is_warned = any("reconstruct single rows" in warning for warning in kind_of(study).describe().warnings)
+    assert is_warned == (privacy is NO_PRIVACY)
+
+
+def run_both_kinds():
+    consortium = Consortium()
+    restore = back_up(consortium)
+    consortium.approve(consortium.start("exact", privacy=NO_PRIVACY))
+    consortium.approve(consortium.start("unstarted", privacy=NO_PRIVACY), "alder")
+    consortium.settle()
+    return consortium, restore
+
+
+def remove(store, prefix):
+    for info in list(store.list(prefix)):
+        store.remove(info.key)
+
+
+def test_the_record_precedes_the_first_upload():
+    consortium, calls = Consortium(), Crash()
+    settings = consortium.start("exact", privacy=NO_PRIVACY)
+    consortium.approve(settings)
+    consortium.sweep_clients()
+    consortium.deliver_until(keys.Model(settings.name, 0))
+    consortium.watch = lambda store: CrashingStore(store, calls)
+    relay.sweep(consortium.member("alder"))
+    record, upload = keys.WithoutDp("data", settings.name), keys.Answer(settings.name, "alder", 0)
+    assert calls.calls.index(f"create {record}") < calls.calls.index(f"create {upload}")
+    assert consortium.ledger("alder").chain().length == 1
+
+
+def test_only_a_study_that_got_an_update_without_noise_is_named():
+    consortium, _ = run_both_kinds()
+    consortium.approve(consortium.start("private"))
+    consortium.settle()
+    assert list_studies_without_dp(consortium.member("alder")) == ["grove.exact"]
+    assert list_without_dp(consortium.states["alder"], "other-data") == []
+
+
+def test_a_study_of_an_earlier_version_is_found_from_its_releases_or_its_approval():
+    consortium, _ = run_both_kinds()
+    state = consortium.states["alder"]
+    state.remove(str(keys.WithoutDp("data", "grove.exact")))
+    assert list_without_dp(state, "data") == ["grove.exact"]
+    remove(state, keys.releases("grove.exact"))
+    assert list_studies_without_dp(consortium.member("alder")) == ["grove.exact"]
+
+
+def test_a_record_that_was_lost_with_a_backup_returns():
+    consortium, restore = run_both_kinds()
+    restore()
+    find_uncharged(consortium.member("alder"))
+    assert exists(consortium.states["alder"], str(keys.WithoutDp("data", "grove.exact")))
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("has_budget", [True, False])
+def test_every_command_that_shows_the_total_names_the_study(tmp_path, has_budget):
+    grove = MemberFolders(tmp_path)
+    client = grove.file("alder")
+    if not has_budget:
+        client.write_text("\n".join(line for line in client.read_text().splitlines() if "budget" not in line[:6]))
+        shutil.rmtree(tmp_path / "alder/state/ledger")
+    grove.start("exact", privacy=NO_PRIVACY)
+    grove.approve("alder"), grove.approve("birch")
+    grove.step(2)
+    grove.start("next", privacy=NO_PRIVACY)
+    for command in (["privacy", "ledger"], ["studies"], ["approve", "--show"]):
+        assert "o ε covers grove.exact," in text(run(*command, client)), command
+        assert read_json(*command, client)["studies_without_dp"] == ["grove.exact"], command

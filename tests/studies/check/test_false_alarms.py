@@ -1,0 +1,43 @@
+"""A member's data check raises no alarm that its own table refutes."""
+
+import pytest
+
+from tests.support.studies.member_folders import MemberFolders, read_json, run, text
+from tests.support.studies.parties import Parties, write_table
+
+
+@pytest.mark.parametrize(
+    ("column", "identify", "most_rows"),
+    [
+        ("patient_id", lambda row: row, 1),
+        ("patient_id", lambda row: row // 2, 2),
+        ("patient_id", lambda row: row if row >= 3 else "", 4),
+        ("visit_id", lambda row: row, 100),  # visits say nothing about persons
+    ],
+)
+def test_identical_rows_count_as_one_persons_only_if_no_identifier_tells_them_apart(
+    tmp_path, column, identify, most_rows
+):
+    grove = MemberFolders(tmp_path, clients=("birch",))
+    guarantee = grove.start().guarantee
+    cells = ["no,no", "no,yes", "yes,no", "yes,yes"]
+    rows = [f"{identify(row)},{cells[row % 4]}" for row in range(400)]
+    (tmp_path / "birch/rows.csv").write_text("\n".join([f"{column},smoker,sick", *rows]))
+    details = " ".join(read_json("approve", grove.file("birch"), "--show")["checks"]["details"])
+    if most_rows == 1:
+        assert "one person" not in details
+    else:
+        shown = details.partition(f"{most_rows} rows has ε = ")[2].partition(" instead of 4")[0]
+        assert float(shown) == pytest.approx(guarantee.epsilon_together(most_rows), rel=0.005)
+        assert "e+" not in shown
+
+
+def test_the_size_that_join_declared_gets_no_advice_until_the_table_has_grown(tmp_path):
+    parties = Parties(tmp_path)
+    parties.invite()
+    parties.admit("basel")
+    parties.parent("start federation.toml --purpose Audit --set table.include.days.at_least=10")
+    review = ("approve", tmp_path / "basel/client.toml", "--show")
+    assert "rows are declared" not in text(run(*review))
+    write_table(tmp_path / "basel/rows.csv", "grown", rows=600)
+    assert "120 rows are declared" in text(run(*review))

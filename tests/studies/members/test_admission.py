@@ -1,0 +1,56 @@
+"""A member's functions before it is admitted, and a bucket that denies what discovery needs."""
+
+from dataclasses import replace
+
+import pytest
+
+from fedbucket.client.doctor_probe import make_responder
+from fedbucket.client.studies import relay
+from fedbucket.exchange.errors import AccessDenied, StoreUnavailable
+from tests.support.settings import CLIENTS
+from tests.support.stores.permitted import permitted
+from tests.support.stores.watched import WatchedStore
+from tests.support.studies.consortium import Consortium
+
+
+def with_parent(member, store):
+    return replace(member, client=replace(member.client, open_parent=lambda _: store))
+
+
+def test_a_denied_member_waits_until_it_has_seen_a_study_and_then_fails(caplog):
+    grove = Consortium()
+    denied = with_parent(grove.member(CLIENTS[0]), permitted(grove.bucket, (), ()))
+    relay.sweep(denied)
+    assert [record.fields["event_type"] for record in caplog.records] == ["admission_waiting"]
+    grove.start()
+    relay.sweep(grove.member(CLIENTS[0]))
+    with pytest.raises(ExceptionGroup) as raised:
+        relay.sweep(denied)
+    assert raised.group_contains(AccessDenied)
+
+
+@pytest.mark.parametrize(("refused", "named"), [("/study.", "partial name"), ("probe-absent", "missing object")])
+def test_the_doctor_finds_a_bucket_that_refuses_a_request_of_discovery(refused, named):
+    def refuse(call):
+        if call.endswith(refused) or f"/{refused}/" in call:
+            raise AccessDenied(f"403: {call}")
+        return 0
+
+    grove = Consortium()
+    member = with_parent(grove.member(CLIENTS[0]), WatchedStore(grove.bucket, refuse, lambda _: None))
+    findings = {each.check: each.sound for each in make_responder(member.client, grove.clock, {}).checks()}
+    discovery = {check: sound for check, sound in findings.items() if "partial" in check or "missing" in check}
+    assert sorted(discovery.values()) == [False, True]
+    assert named in next(check for check, sound in discovery.items() if not sound)
+
+
+def test_the_doctor_blames_neither_membership_nor_permissions_for_a_blocked_network():
+    def block(_call):
+        raise StoreUnavailable("a web filter blocked the request")
+
+    grove = Consortium()
+    member = with_parent(grove.member(CLIENTS[0]), WatchedStore(grove.bucket, block, lambda _: None))
+    findings = make_responder(member.client, grove.clock, {}).checks()
+    remedies = [each.todo for each in findings if "web filter" in each.came]
+    assert len(remedies) >= 3
+    assert [remedy for remedy in remedies if "network path" not in remedy] == []

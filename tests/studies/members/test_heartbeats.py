@@ -1,0 +1,256 @@
+"""Signs of life: when they are sent, what they hold, and what the parent does about silence."""
+
+import json
+import os
+import time
+from dataclasses import replace
+
+import pytest
+
+import fedbucket
+from fedbucket.client.studies import relay
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import Opening
+from fedbucket.exchange.documents import find
+from fedbucket.exchange.heartbeats import Presence, read_presence
+from fedbucket.exchange.liveness import read_liveness
+from fedbucket.exchange.triggers import dispatch
+from fedbucket.runs.watch import status_of
+from tests.support.settings import CLIENTS
+from tests.support.stores.permitted import parent_bucket_of_client, permitted
+from tests.support.studies.consortium import DAY, MASKED, NAME, Consortium
+from tests.support.studies.parties import Parties
+
+HOUR = 3600
+FIRST = CLIENTS[0]
+
+
+def heartbeats(store, client, consortium=NAME):
+    return list(store.list(keys.heartbeats(consortium, client)))
+
+
+def opening(consortium, settings):
+    return find(consortium.bucket, str(keys.Opening(settings.name)), Opening)
+
+
+def approve_then_stop(consortium, settings, stopped, silence=2 * DAY):
+    """Let one member answer "ready" and stop; the others answer after its silence."""
+    consortium.approve(settings, stopped)
+    consortium.settle()
+    consortium.offline.add(stopped)
+    consortium.settle(silence)
+    consortium.approve(settings, *(client for client in settings.roster if client != stopped))
+    consortium.settle()
+
+
+@pytest.mark.parametrize("party", [FIRST, None])
+def test_cold_instances_leave_one_heartbeat_per_hour_also_across_midnight(party):
+    consortium = Consortium([FIRST])
+    for _ in range(6 * 26):
+        consortium.sweep_clients(), consortium.sweep_parent()
+        consortium.clock.advance(600)
+    created = sorted(info.created for info in heartbeats(consortium.bucket, party))
+    assert created == [created[0] + HOUR * hour for hour in range(26)]
+
+
+def test_a_running_client_makes_no_request_until_the_next_one_is_due():
+    consortium = Consortium([FIRST])
+    member = consortium.member(FIRST)
+    relay.send_heartbeats(member)
+    consortium.bucket.remove(heartbeats(consortium.bucket, FIRST)[0].key)
+    counts = []
+    for seconds in (HOUR - 1, 1):
+        consortium.clock.advance(seconds)
+        relay.send_heartbeats(member)
+        counts.append(len(heartbeats(consortium.bucket, FIRST)))
+    assert counts == [0, 1]
+
+
+@pytest.mark.parametrize("error", [-400 * DAY, 400 * DAY])
+def test_a_wrong_clock_at_the_member_changes_neither_the_rate_nor_the_age(error):
+    consortium = Consortium([FIRST])
+    for _ in range(3):
+        relay.send_heartbeats(replace(consortium.member(FIRST), clock=lambda: consortium.clock() + error))
+        consortium.clock.advance(600)
+    assert read_presence(consortium.bucket, NAME, FIRST, consortium.clock()) == Presence(1800, fedbucket.__version__)
+
+
+def test_a_heartbeat_precedes_the_data_and_is_the_same_if_the_sweep_fails():
+    consortium, seen = Consortium(), []
+    settings = consortium.start()
+    consortium.approve(settings)
+    consortium.sweep_clients(), consortium.sweep_parent()
+    consortium.clock.advance(HOUR)
+
+    def fail(_):
+        seen.append(len(heartbeats(consortium.bucket, FIRST)))
+        raise MemoryError("row 17")
+
+    consortium.learners[FIRST] = fail
+    with pytest.raises(ExceptionGroup):
+        relay.sweep(consortium.member(FIRST))
+    assert seen == [2]
+    contents = [json.loads(consortium.bucket.read(info.key)) for info in heartbeats(consortium.bucket, FIRST)]
+    assert contents == [{"version": fedbucket.__version__}] * 2
+
+
+def test_a_timer_sends_it_before_the_doctor_reads_the_data():
+    calls = []
+
+    class Responder:
+        def answer_waiting(self):
+            calls.append("doctor")
+
+    dispatch.on_timer(lambda: dispatch.Side("a", None, print, id, Responder(), lambda: calls.append("heartbeat")))
+    assert calls == ["heartbeat", "doctor"]
+
+
+def test_a_heartbeat_that_is_denied_does_not_fail_the_sweep():
+    consortium = Consortium([FIRST])
+    member = consortium.member(FIRST)
+    client = replace(member.client, open_parent=lambda _: permitted(consortium.bucket, read=("",), create=()))
+    relay.sweep(replace(member, client=client))
+    assert heartbeats(consortium.bucket, FIRST) == []
+
+
+@pytest.mark.parametrize(
+    ("content", "version"),
+    [
+        (b"\xff", None),
+        (b'{"version": "\\u001b[2J"}', None),
+        (b" " * 5000, None),
+        (b'{"version": "9.0.0", "x": 1}', "9.0.0"),
+    ],
+)
+def test_a_damaged_or_extended_heartbeat_still_counts(content, version):
+    consortium = Consortium([FIRST])
+    consortium.bucket.create(keys.heartbeat(keys.heartbeats(NAME, FIRST), 0, 0), content)
+    assert read_presence(consortium.bucket, NAME, FIRST, consortium.clock()) == Presence(0, version)
+
+
+@pytest.mark.parametrize("sections", [{}, MASKED])
+def test_a_study_waits_for_a_silent_member_that_it_needs_and_nobody_pays(sections):
+    consortium = Consortium()
+    settings = consortium.start(**sections)
+    approve_then_stop(consortium, settings, FIRST)
+    assert opening(consortium, settings) is None
+    assert not any(consortium.charged_rounds(settings).values())
+    status = status_of(consortium.bucket, settings.name, None)
+    assert (status.blocking.awaited, status.blocking.clients, status.parent_due) == ("heartbeat", [FIRST], None)
+    consortium.offline.clear()
+    consortium.settle()
+    assert consortium.ending(settings) == ("rounds", settings.rounds)
+
+
+def test_at_the_end_of_the_wait_the_approvals_decide():
+    consortium = Consortium()
+    settings = consortium.start()
+    approve_then_stop(consortium, settings, FIRST)
+    consortium.settle(settings.study.wait - 2 * DAY - 1)
+    assert opening(consortium, settings) is None
+    consortium.settle(1)
+    assert opening(consortium, settings).outcome == "started"
+
+
+@pytest.mark.parametrize(("quorum", "silence"), [(len(CLIENTS) - 1, 2 * DAY), (len(CLIENTS), DAY - 1)])
+def test_a_member_that_is_not_needed_or_only_slow_holds_nothing_up(quorum, silence):
+    consortium = Consortium()
+    settings = consortium.start(quorum=quorum)
+    approve_then_stop(consortium, settings, FIRST, silence)
+    assert opening(consortium, settings).outcome == "started"
+
+
+def test_a_member_that_has_never_sent_one_holds_nothing_up(monkeypatch):
+    monkeypatch.setattr(relay, "send_heartbeats", lambda _: None)
+    consortium = Consortium()
+    settings = consortium.start()
+    approve_then_stop(consortium, settings, FIRST)
+    assert opening(consortium, settings).outcome == "started"
+
+
+def test_a_member_sees_only_its_own_heartbeats_and_the_parents():
+    consortium = Consortium()
+    settings = consortium.start()
+    consortium.settle()
+    liveness = read_liveness(parent_bucket_of_client(consortium.bucket, FIRST, NAME), settings)
+    assert liveness.members == {FIRST: Presence(0, fedbucket.__version__)}
+    assert liveness.parent == Presence(0, fedbucket.__version__)
+
+
+@pytest.fixture
+def parties(tmp_path):
+    """A consortium in which everybody runs, except lyon, which stopped three days ago."""
+    parties = Parties(tmp_path)
+    parties.invite(), parties.admit("lyon", "genoa")
+    for client in ("lyon", "genoa"):
+        parties.run(client, "client run client.toml --once")
+    parties.run("parent", f"parent run {parties.url} --once")
+    set_back(parties, "lyon", 3 * DAY + 60)
+    return parties
+
+
+def set_back(parties, client, seconds):
+    for info in heartbeats(parties.store, client, "cardio"):
+        os.utime(parties.root / "bucket" / info.key, (time.time(), info.created - seconds))
+
+
+@pytest.mark.lengthy
+def test_start_and_status_show_when_each_member_was_last_seen(parties):
+    started = parties.parent("start federation.toml --purpose why")
+    assert "Last seen lyon 3 days ago; genoa within the last hour" in started
+    status = parties.parent("status --study readmission")
+    assert f"lyon 3 days ago, with fedbucket {fedbucket.__version__}" in status
+    for output in (started, status):
+        assert "warning: There is no sign of life for over a day from lyon (last seen 3 days ago)." in output
+        assert "unknown" not in output
+    liveness = json.loads(parties.parent("status --study readmission --json"))["liveness"]
+    assert liveness["members"]["lyon"]["last_seen"] // DAY == 3
+
+
+@pytest.mark.lengthy
+def test_a_new_consortium_says_that_no_sign_of_life_has_come_yet(tmp_path):
+    parties = Parties(tmp_path)
+    parties.invite(), parties.admit("lyon", "genoa")
+    assert "found none. `fedbucket start` publishes one" in parties.parent("status", status=1)
+    assert "Last seen no member has sent a sign of life yet" in parties.parent("start federation.toml --purpose why")
+    assert "Last seen (genoa, lyon and the parent): no sign of life yet" in parties.parent("status")
+    parties.run("lyon", "client run client.toml --once")
+    second = parties.parent("start federation.toml --purpose why --name second")
+    assert "Last seen no sign of life yet from genoa; lyon within the last hour" in second
+
+
+@pytest.mark.lengthy
+def test_leaving_out_a_member_that_may_run_the_first_version_does_not_skip_the_question(parties):
+    parties.admit("basel")
+    start = "start federation.toml --purpose why --without basel"
+    assert "version of basel is unknown" in parties.parent(f"{start} --name first")
+    parties.store.create(str(keys.Answer("cardio.first", "basel", 0, False)), b"")
+    assert "basel may still run 0.2.0" in parties.parent(start, status=1)
+    parties.run("basel", "client run client.toml --once")
+    assert "0.2.0" not in parties.parent(start)
+
+
+@pytest.mark.lengthy
+def test_a_study_that_the_first_version_reads_warns_once_a_newer_one_exists(parties):
+    parties.admit("basel")
+    draft = parties.root / "parent/federation.toml"
+    (draft.parent / "old.toml").write_text(draft.read_text().replace('"secret"', '"inputs"'))
+    assert "0.2.0" not in parties.parent("start old.toml --purpose why --name before")
+    parties.parent("start federation.toml --purpose why")
+    warned = parties.parent("start old.toml --purpose why --name after")
+    assert "version of basel is unknown" in warned
+    assert "cardio.readmission needs a later version" in warned
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("options", ["", "--study readmission --keep 1"])
+def test_prune_keeps_only_each_partys_newest_heartbeat(parties, options):
+    parties.parent("start federation.toml --purpose why")
+    for _ in range(3):
+        parties.run("lyon", "client run client.toml --once")
+        set_back(parties, "lyon", 2 * DAY)
+    newest = heartbeats(parties.store, "lyon", "cardio")[-1].key
+    assert "three old heartbeats" in parties.parent(f"prune {options} --yes")
+    assert [info.key for info in heartbeats(parties.store, "lyon", "cardio")] == [newest]
+    assert [len(heartbeats(parties.store, party, "cardio")) for party in ("genoa", None)] == [1, 1]
+    assert "nothing to remove" in parties.parent(f"prune {options} --yes")

@@ -1,0 +1,423 @@
+"""A member offers several tables, and an approval holds for the one that was reviewed. All through the commands."""
+
+from contextlib import chdir
+from pathlib import Path
+
+import pytest
+
+from fedbucket.client.holdout_key import derive_holdout_key
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.studies import relay
+from fedbucket.consortium.member_access import open_member
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import read_members
+from fedbucket.exchange.offers import Offer, read_offers, round_up_size
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.settings import read_client
+from fedbucket.exchange.stores import exists
+from fedbucket.exchange.versions import read_requirement
+from tests.support.studies.named_tables import COUNT, Network, write_table
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    with chdir(tmp_path):
+        yield
+
+
+@pytest.fixture
+def network():
+    return Network()
+
+
+def near(count):
+    return pytest.approx(count, abs=45)  # six standard deviations of a count at ε = 0.5
+
+
+@pytest.mark.parametrize(
+    ("count", "declared"), [(0, 100), (100, 100), (101, 200), (201, 500), (501, 1000), (1001, 2000), (5001, 10_000)]
+)
+def test_a_declared_size_is_the_next_of_100_200_500_and_so_on(count, declared):
+    assert round_up_size(count) == declared
+
+
+@pytest.mark.lengthy
+class TestOffers:
+    def test_two_studies_on_two_tables_run_side_by_side_and_share_the_ledger(self, network):
+        members, card = read_members(network.bucket, "one"), Path("hill.card.json").read_bytes()
+        network.offer()
+        assert (read_members(network.bucket, "one"), Path("hill.card.json").read_bytes()) == (members, card)
+        network.start("patients")
+        assert "'births'" in network.start_births()
+        assert read_settings(network.bucket, "one.births").declared("hill").examples == 200
+        assert "first.csv" in network.approve("patients")
+        assert "births.csv" in network.approve("births")
+        network.step()
+        assert network.charged() == {"one.patients", "one.births"}, "one poll has answered both"
+        assert (network.count("patients"), network.count("births")) == (near(600), near(130))
+        assert "(tables default, births)" in network.run("studies client.toml")
+
+    def test_only_a_study_that_names_a_table_needs_this_version(self, network):
+        network.offer()
+        network.start("patients")
+        network.start_births()
+        versions = [read_requirement(network.bucket, name).version for name in ("one.patients", "one.births")]
+        assert versions == ["0.2.0", "0.3.0"]
+
+    def test_nothing_is_offered_until_the_size_is_confirmed(self, network):
+        before = Path("client.toml").read_text()
+        assert "200 rows" in network.run("offer client.toml --table births --data births.csv", status=1)
+        assert Path("client.toml").read_text() == before
+        assert read_offers(network.bucket, read_members(network.bucket, "one")) == []
+
+    def test_only_a_new_offer_changes_the_size_and_a_retraction_ends_it(self, network):
+        def sizes():
+            return [offer.examples for offer in read_offers(network.bucket, read_members(network.bucket, "one"))]
+
+        network.extract("n < 90")
+        network.run("offer client.toml --table births --data cohort.parquet --yes")
+        network.extract("n < 90")
+        network.step()
+        assert sizes() == [100]
+        network.run("offer client.toml --table births --yes")
+        assert sizes() == [200]
+        network.run("offer client.toml --table births --examples 5000 --yes")
+        assert sizes() == [5000]
+        network.run("offer client.toml --table births --retract --yes")
+        assert sizes() == []
+
+    @pytest.mark.parametrize("change", [{"examples": 7}, {"table": "deaths"}, {}])
+    def test_an_altered_or_misplaced_offer_counts_as_none(self, network, change):
+        network.offer()
+        members = read_members(network.bucket, "one")
+        (offer,) = read_offers(network.bucket, members)
+        label = "births" if "examples" in change else "deaths"
+        network.bucket.create(str(keys.Offer("one", "hill", label, 1)), offer.model_copy(update=change).to_bytes())
+        assert label not in [each.table for each in read_offers(network.bucket, members)]
+
+    def test_start_names_the_members_without_an_offer(self, network):
+        network.offer()
+        Path("dale").mkdir()
+        write_table("dale/own.csv", 300)
+        network.run("join one.invitation.json --id dale --data dale/own.csv --budget 9 --client dale/client.toml")
+        network.run(f"admit dale/dale.card.json --parent {network.url}")
+        refusal = network.start("births", f"--table births {COUNT}", status=1, target="ventilated")
+        assert "not offered by dale." in refusal
+        network.start_births(options=f"{COUNT} --without dale")
+
+    def test_a_derived_study_keeps_the_table_or_takes_the_sizes_of_another(self, network):
+        network.offer()
+        network.start("patients")
+        for name, options in {"b": "--from patients --table births", "c": "--from b", "d": "--from c --table="}.items():
+            network.run(f"start --parent {network.url} --yes --name {name} {options}")
+        studies = [read_settings(network.bucket, f"one.{name}") for name in "bcd"]
+        card = read_settings(network.bucket, "one.patients").declared("hill").examples
+        found = [(each.study.table, each.declared("hill").examples) for each in studies]
+        assert found == [("births", 200), ("births", 200), (None, card)]
+
+    @pytest.mark.parametrize("label", ["default", "births", "first"])
+    def test_a_label_selects_only_what_was_offered_to_that_consortium(self, network, label):
+        network.offer()
+        network.invite("two")
+        network.run("join two.invitation.json")
+        network.run(f"admit hill.card.json --parent {network.url} --consortium two")
+        network.start("s", f"{COUNT} --table {label} --set client.hill.examples=100", consortium="two")
+        assert f"offer client.toml --table {label}" in network.approve("s", status=1, consortium="two")
+        assert network.reserved() == set()
+
+    @pytest.mark.parametrize("label", ["../first.csv", "first.csv", "/etc"])
+    def test_a_label_is_never_a_path(self, network, label):
+        before = {each.key for each in network.bucket.list("")}
+        assert label in network.start("s", f"{COUNT} --table {label} --set client.hill.examples=100", status=1)
+        assert {each.key for each in network.bucket.list("")} == before
+
+    def test_a_function_relays_an_offer_only_once_its_own_settings_have_the_table(self, network):
+        network.edit(f'parent = "{network.url}"', f'parent = "{network.url}"\nrelayed = true')
+        deployed_before = network.member()
+        assert "Deploy" in network.offer()
+        relay.sweep(deployed_before)
+        assert not exists(network.bucket, key := str(keys.Offer("one", "hill", "births", 0)))
+        for _ in range(2):
+            relay.sweep(network.member())
+        assert Offer.read(network.bucket, key).examples == 200
+        assert len(list(network.bucket.list("one/updates/hill/_offers/"))) == 1
+
+    def test_each_table_has_its_own_declaration(self, network):
+        Path("births.csv").write_text("Births of 2024\n\n" + Path("births.csv").read_text().replace("yes", "ja"))
+        assert "130 rows" in network.offer()
+        network.start_births()
+        assert "[tables.births.file.columns.ventilated]" in network.approve("births", status=1)
+        declared = "".join(
+            f'[tables.births.file.columns.{name}]\nlevels = {{ ja = "yes" }}\n' for name in ("smoker", "ventilated")
+        )
+        Path("client.toml").write_text(Path("client.toml").read_text() + declared)
+        network.run("check client.toml --study births")
+        network.approve("births")
+        assert network.count("births") == near(130)
+        assert read_client(Path("client.toml")).file is None
+
+    def test_the_review_of_a_study_that_fits_no_table_points_to_offer(self, network):
+        network.start("births", target="ventilated")
+        assert "fedbucket offer" in network.run("approve client.toml --show")
+
+
+@pytest.mark.lengthy
+class TestJoin:
+    def test_a_second_consortium_gets_its_own_table_and_the_first_keeps_its(self, network):
+        network.start("patients")
+        network.approve("patients")
+        network.invite("two", target="ventilated")
+        assert "new table 'two'" in network.run("join two.invitation.json --data births.csv")
+        network.run(f"admit hill.card.json --parent {network.url} --consortium two")
+        network.start("births", consortium="two", target="ventilated")
+        network.approve("births", consortium="two")
+        assert (network.count("patients"), network.count("births", "two")) == (near(600), near(130))
+        assert network.charged() == {"one.patients", "two.births"}
+
+    def test_a_second_consortium_with_a_new_ledger_leaves_the_first_ones_ledger(self, network):
+        network.invite("two", target="ventilated")
+        network.run("join two.invitation.json --data births.csv --dataset babies --budget 3", status=1)
+        network.run("join two.invitation.json --data births.csv --dataset babies --budget 3 --new-ledger")
+        tables = read_client(Path("client.toml")).list_tables().values()
+        assert [(table.dataset, table.budget.epsilon) for table in tables] == [("data", 20), ("babies", 3)]
+
+    def test_joining_again_with_other_data_names_the_studies_that_it_stops(self, network):
+        network.start("patients")
+        network.approve("patients")
+        write_table("second.csv", 150)
+        assert "one.patients: Nothing is sent" in network.run("join one.invitation.json --data second.csv")
+        network.step(2)
+        assert network.uploads("patients") == []
+
+
+@pytest.mark.lengthy
+class TestApprovals:
+    @pytest.fixture
+    def approved(self, network):
+        """An additive model of several rounds on an extract of 90 rows."""
+        network.extract("n < 90")
+        network.run("offer client.toml --table births --data cohort.parquet --yes")
+        network.start_births(options="")
+        network.approve("births")
+        return network
+
+    def test_the_members_status_says_why_nothing_is_sent(self, approved):
+        assert "Nothing is sent" not in approved.run("status client.toml --study births")
+        self.change(approved, "query")
+        assert "Nothing is sent" in approved.run("status client.toml --study births")
+
+    def test_another_person_column_is_reported_as_stopping_the_study(self, network):
+        network.offer("--person mother_id")
+        network.start_births(options="", person="mother_id", unit="none")
+        network.approve("births")
+        reason = "identifies persons by 'mother_id', and the table now by 'smoker'"
+        assert reason in network.offer("--person smoker")
+        assert reason in network.run("studies client.toml")
+        assert reason in network.run("status client.toml --study births")
+        assert "Nothing is sent" not in network.offer("--person mother_id")
+
+    def change(self, network, what):
+        """Change the table, and return the function that restores it."""
+        before = Path("client.toml").read_text()
+        if what == "query":
+            network.extract("n < 50")
+            return lambda: network.extract("n < 90")
+        if what == "source":
+            Path("copy.parquet").write_bytes(Path("cohort.parquet").read_bytes())
+            network.edit("cohort.parquet", "copy.parquet")
+        elif what == "ledger" and network.uploads("births"):  # `offer` refuses that
+            budget = 'budget = { unit = "example", adjacency = "add-or-remove", epsilon = 9.0, delta = 1e-5 }'
+            network.edit("[tables.births]", f'[tables.births]\ndataset = "births"\n{budget}')
+            Ledger(open_member(Path("client.toml")).state, "births").open("example", "add-or-remove", bytes(32))
+        elif what == "ledger":
+            network.run("offer client.toml --table births --new-ledger --budget 9 --yes")
+        else:
+            network.edit('births = "births"', 'births = "default"')
+        return lambda: Path("client.toml").write_text(before)
+
+    @pytest.mark.parametrize("what", ["source", "ledger", "query"])
+    def test_before_the_first_release_a_change_sends_nothing_until_it_is_confirmed(self, approved, what):
+        self.change(approved, what)
+        approved.step(2)
+        assert (approved.uploads("births"), approved.charged()) == ([], set())
+        table = approved.review("births")["table"]
+        assert (len(table["changes"]), table["can_confirm"]) == (1, True)
+        approved.run("approve client.toml --study births --confirm-table", status=1)
+        approved.run("approve client.toml --study births --confirm-table --yes")
+        approved.step()
+        assert len(approved.uploads("births")) == 1
+        ledger = "births" if what == "ledger" else "data"
+        assert approved.charged(ledger) == approved.reserved(ledger) == {"one.births"}
+        assert ledger == "data" or approved.reserved() == set()
+
+    @pytest.mark.parametrize("what", ["source", "ledger", "query", "assignment"])
+    def test_after_the_first_release_only_restoring_the_table_resumes_the_study(self, approved, what):
+        approved.step()
+        restore = self.change(approved, what)
+        approved.run("approve client.toml --study births --confirm-table --yes", status=1)
+        approved.step(2)
+        assert len(approved.uploads("births")) == 1
+        assert "withdraw" in approved.run("approve client.toml --study births --show")
+        restore()
+        approved.step()
+        assert len(approved.uploads("births")) == 2
+
+    def test_a_member_whose_table_is_gone_can_still_withdraw(self, approved):
+        approved.step()
+        assert "one.births" in approved.run("offer client.toml --table births --retract --yes")
+        approved.step()
+        approved.run("withdraw client.toml --study births --yes")
+        assert exists(approved.bucket, str(keys.Departure("one.births", "hill")))
+        assert (len(approved.uploads("births")), approved.reserved()) == (1, set())
+
+    def test_rows_may_be_added_and_the_path_may_be_spelled_otherwise(self, approved):
+        approved.step()
+        approved.extract("n < 90")
+        approved.edit('"cohort.parquet"', f'"{Path.cwd()}/./cohort.parquet"')
+        approved.step()
+        assert len(approved.uploads("births")) == 2
+
+    def test_a_query_that_changes_during_training_is_not_released(self, approved, monkeypatch):
+        from fedbucket.deployment.sites import SiteUpdates
+
+        train = SiteUpdates.__call__
+        monkeypatch.setattr(SiteUpdates, "__call__", lambda *each: (approved.extract("n < 50"), train(*each))[1])
+        approved.step()
+        assert (approved.uploads("births"), approved.charged()) == ([], set())
+
+    def test_the_client_binds_the_query_that_an_approver_could_not_read(self, network):
+        network.extract("n < 90")
+        network.run("offer client.toml --table births --data cohort.parquet --yes")
+        network.start_births()
+        network.edit(f'parent = "{network.url}"', f'parent = "{network.url}"\nrelayed = true')
+        relay.sweep(network.member())
+        Path("cohort.parquet").rename("elsewhere")
+        network.approve("births", "--unchecked-data")
+        Path("elsewhere").rename("cohort.parquet")
+        relay.sweep(network.member())
+        network.extract("n < 50")
+        network.step(2)
+        assert network.uploads("births") == []
+        network.extract("n < 90")
+        assert network.count("births") == near(270)
+
+    def test_an_approval_of_an_earlier_version_holds_for_the_table_that_the_client_first_sees(self, network):
+        network.start("model", options="")
+        network.approve("model")
+        Path("private/hill/approvals", str(keys.TableApproval("one.model", 1))).unlink()
+        network.step()
+        write_table("second.csv", 150)
+        network.edit("first.csv", "second.csv")
+        network.step(2)
+        assert len(network.uploads("model")) == 1
+
+
+@pytest.mark.lengthy
+class TestLedgers:
+    def test_disjoint_persons_get_their_own_ledger_budget_and_hold_out_key(self, network):
+        assert "--new-ledger" in network.offer("--dataset babies --budget 5", status=1)
+        network.offer("--new-ledger --budget 5")
+        network.start_births(options="")
+        assert network.review("births")["cost"]["budget"]["epsilon"] == 5
+        network.approve("births")
+        network.step()
+        assert (network.charged(), network.charged("births")) == (set(), {"one.births"})
+        client, settings = read_client(Path("client.toml")), read_settings(network.bucket, "one.births")
+        used = relay.prepare_study(network.member(), "one.births").settings
+        assert derive_holdout_key(settings, used) == derive_holdout_key(settings, client.with_table("births"))
+        assert derive_holdout_key(settings, used) != derive_holdout_key(settings, client)
+
+    def test_the_same_file_gets_no_second_ledger(self, network):
+        line = "offer client.toml --table again --data ./first.csv --new-ledger --budget 5 --yes"
+        assert "second budget" in network.run(line, status=1)
+
+    def test_an_exact_study_is_noted_only_beside_the_ledger_of_its_table(self, network):
+        network.offer("--new-ledger --budget 5")
+        network.start_births(unit="none")
+        network.approve("births")
+        assert network.count("births") == 130
+        budgets = network.review("births")["budgets"]
+        noted = {each["dataset"]: each["studies_without_dp"] for each in budgets}
+        assert noted == {"data": [], "births": ["one.births"]}
+
+    def test_join_sets_the_limit_if_masks_fail_and_a_later_join_keeps_it(self, network):
+        flag = "--max-epsilon-if-masks-fail"
+        for options, status, limit in [
+            (f"{flag} 6.5", 0, 6.5),
+            ("", 0, 6.5),
+            (f"{flag} 0", 2, 6.5),
+            (f"{flag} 5", 0, 5),
+        ]:
+            network.run(f"join one.invitation.json {options}", status)
+            assert network.member().membership("one.births").max_epsilon_if_masks_fail == limit
+
+    def test_min_rows_holds_for_a_named_table(self, network):
+        network.run("join one.invitation.json --min-rows 200")
+        network.offer()
+        network.start_births(unit="none")
+        assert "min_rows = 200" in network.approve("births", status=1)
+
+    def test_a_restored_backup_charges_the_ledger_of_the_studys_table(self, network):
+        import shutil
+
+        network.offer("--new-ledger --budget 5")
+        shutil.copytree("private", "backup")
+        network.start_births()
+        network.approve("births")
+        network.count("births")
+        shutil.rmtree("private")
+        Path("backup").rename("private")
+        network.run("privacy restore client.toml --yes")
+        assert (network.charged(), network.charged("births")) == (set(), {"one.births"})
+
+
+@pytest.mark.lengthy
+class TestPersons:
+    @pytest.fixture
+    def network(self):
+        """The ledger has paid for a study whose persons were identified by `patient_id`."""
+        network = Network("person")
+        network.start("patients")
+        network.approve("patients")
+        network.step()
+        return network
+
+    def test_declared_columns_of_one_ledger_add_up(self, network):
+        network.run("join one.invitation.json --person patient_id")
+        assert "--same-persons" in network.offer("--person mother_id", status=1)
+        assert "200 rows of 100 persons" in network.offer("--person mother_id --same-persons")
+        network.start_births(person="mother_id")
+        assert read_settings(network.bucket, "one.births").declared("hill").examples == 100
+        network.approve("births")
+        assert network.count("births") == near(65)
+        assert network.charged() == {"one.patients", "one.births"}
+
+    @pytest.mark.parametrize("declared", ["", "--person mother_id"])
+    def test_unless_both_are_declared_the_ledger_keeps_its_guard(self, network, declared):
+        assert ("refuses studies" in network.offer(declared)) == bool(declared)
+        network.start_births(person="mother_id")
+        assert "'patient_id'" in network.approve("births", status=1)
+        assert "one.births" not in network.reserved()
+
+    @pytest.mark.parametrize("named", ["visit", "Mother ID"])
+    def test_a_study_that_names_another_column_is_refused_before_any_charge(self, network, named):
+        header, *lines = Path("births.csv").read_text().splitlines()
+        Path("births.csv").write_text(
+            "\n".join([f"{named},{header}", *(f"{n},{line}" for n, line in enumerate(lines))])
+        )
+        network.offer("--person mother_id --new-ledger --budget 9")
+        network.start_births(person=named)
+        assert "'mother_id'" in network.approve("births", status=1)
+        assert network.reserved("births") == set()
+
+    def test_the_client_itself_refuses_a_column_that_is_no_longer_the_declared_one(self, network):
+        network.offer("--person mother_id --new-ledger --budget 9")
+        network.start_births(person="mother_id")
+        network.approve("births")
+        network.edit('person = "mother_id"', 'person = "smoker"')
+        network.step(2)
+        assert (network.uploads("births"), network.charged("births")) == ([], set())
+
+    def test_a_person_column_that_the_table_lacks_is_not_declared(self, network):
+        assert "mother_id" in network.offer("--person mother --examples 100", status=1)

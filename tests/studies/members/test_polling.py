@@ -1,0 +1,82 @@
+"""Parties on their own hardware poll quickly while a study advances, and follow a changed client.toml."""
+
+from itertools import accumulate
+
+import pytest
+
+from fedbucket.exchange import keys
+from fedbucket.exchange.stores import exists
+from fedbucket.operations.parent_loop import run_parent
+from fedbucket.operations.polling import Pacing
+from tests.support.studies.consortium import Consortium
+from tests.support.studies.member_folders import MemberFolders
+from tests.support.studies.polling import Enough, run_client
+
+
+def test_pauses_grow_with_the_wait_up_to_a_minute_unless_they_are_fixed():
+    pacing = Pacing()
+    pauses = [pacing.next_pause(has_progressed=not number) for number in range(60)]
+    assert (pauses[0], pauses[-1], sorted(pauses)) == (1, 60, pauses)
+    assert all(pause <= max(1, waited / 8) for pause, waited in zip(pauses[1:], accumulate(pauses), strict=False))
+    assert pacing.next_pause(has_progressed=True) == 1
+    assert {Pacing(7).next_pause(has_progressed=each) for each in (True, False)} == {7}
+
+
+def test_the_parent_slows_down_while_approvals_take_long_and_keeps_up_with_the_rounds():
+    consortium, pauses = Consortium(), []
+    settings = consortium.start()
+
+    def sleep(seconds):
+        pauses.append(seconds)
+        if len(pauses) == 50:
+            consortium.approve(settings)
+        consortium.sweep_clients()
+
+    assert run_parent(consortium.parent, once=False, every=None, sleep=sleep, until=settings.name)
+    assert (pauses[49], set(pauses[50:])) == (60, {1})
+
+
+@pytest.mark.lengthy
+def test_a_member_slows_down_and_keeps_up_too(tmp_path, monkeypatch):
+    grove, pauses = MemberFolders(tmp_path), []
+    grove.start(rounds=1)
+    grove.entries.pop(0)  # `step` then leaves alder alone
+
+    def between_polls(number, seconds):
+        pauses.append(seconds)
+        if number == 49:
+            grove.approve("alder"), grove.approve("birch")
+        if number >= 49:
+            grove.step()
+        if exists(grove.bucket, str(keys.Finished("grove.first"))):
+            raise Enough
+
+    run_client(grove, monkeypatch, between_polls)
+    assert (pauses[0], pauses[49], set(pauses[50:])) == (1, 60, {1})
+
+
+@pytest.mark.lengthy
+def test_a_running_client_sends_nothing_while_its_settings_are_invalid_and_then_uses_the_new_ones(
+    tmp_path, monkeypatch
+):
+    grove = MemberFolders(tmp_path)
+    grove.start(rounds=1)
+    grove.approve("alder"), grove.approve("birch")
+    grove.entries.pop(0)
+    file, answered = grove.file("alder"), []
+    settings = file.read_text()
+
+    def between_polls(number, _):
+        answered.append(exists(grove.bucket, str(keys.Answer("grove.first", "alder", 0))))
+        if number == 0:
+            file.write_text(settings + "mistake = 1\n")
+            rows = tmp_path / "alder/rows.csv"
+            rows.write_text("Export of May\n" + rows.read_text())
+            grove.step(2)
+        elif number == 2:
+            file.write_text(settings + "[file]\ntitle_lines = 1\n")
+        elif number == 3:
+            raise Enough
+
+    run_client(grove, monkeypatch, between_polls)
+    assert answered == [False, False, False, True]

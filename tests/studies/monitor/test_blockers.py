@@ -1,0 +1,62 @@
+"""`status` names whom a study waits for, since when and for how long, and an overdue parent."""
+
+import pytest
+
+from fedbucket.aggregator.inspection import Blocking
+from fedbucket.client.studies import relay
+from fedbucket.consortium.status_text import status_table
+from fedbucket.exchange import keys
+from fedbucket.runs.watch import status_of
+from tests.support.studies.consortium import DAY, MASKED, Consortium
+from tests.support.studies.offline import STEPS, go_offline_at
+
+
+def status(consortium, settings):
+    return status_of(consortium.bucket, settings.name, None)
+
+
+@pytest.mark.parametrize(("step", "awaited"), [("upload", "update"), ("unmasking", "shares")])
+def test_the_silent_member_is_named_with_the_real_wait(step, awaited):
+    consortium, settings = go_offline_at(STEPS[step])
+    consortium.settle()
+    consortium.settle(after=3 * DAY)
+    found = status(consortium, settings)
+    assert (found.blocking, found.parent_due) == (Blocking(awaited, ["cedar"], 3 * DAY, 14 * DAY), None)
+    assert "of cedar: for 3 days so far, and at most 14 days" in status_table(found)
+    assert ("only once there is a quorum" in status_table(found)) == (awaited == "update")
+    consortium.clock.advance(12 * DAY)
+    assert status(consortium, settings).parent_due == DAY
+
+
+def test_undecided_members_are_named():
+    consortium = Consortium()
+    settings = consortium.start()
+    consortium.approve(settings, "alder")
+    consortium.settle()
+    found = status(consortium, settings)
+    assert (found.blocking.awaited, found.blocking.clients, found.parent_due) == ("decision", ["birch", "cedar"], None)
+
+
+@pytest.mark.parametrize(
+    "unhandled",
+    [
+        keys.Decision("grove.first", "alder"),
+        keys.Answer("grove.first", "alder", 1),
+        keys.Receipt("grove.first", 1, "alder"),
+        keys.UnmaskAnswer("grove.first", "alder", 1),
+    ],
+    ids=lambda key: type(key).__name__,
+)
+def test_a_parent_that_has_stopped_is_overdue_and_no_client_is_blamed(unhandled):
+    consortium = Consortium()
+    settings = consortium.start(**MASKED)
+    consortium.approve(settings)
+    consortium.sweep_clients()
+    consortium.deliver_until(unhandled)
+    assert "overdue" not in status_table(status(consortium, settings))
+    consortium.clock.advance(DAY)
+    for client in settings.roster:
+        relay.send_heartbeats(consortium.member(client))
+    found = status(consortium, settings)
+    assert (found.blocking, found.parent_due) == (None, DAY)
+    assert "The parent is overdue" in status_table(found)

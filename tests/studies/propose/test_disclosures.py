@@ -1,0 +1,47 @@
+"""What people are told of the limits of secure aggregation."""
+
+import pytest
+
+from fedbucket.client.masking.private_key import new_key
+from fedbucket.exchange.promise import epsilon_if_masks_fail
+from fedbucket.report.study_notices import add_study_notices, list_study_notices
+from fedbucket.results.rounding import format_spent
+from tests.support.settings import federation_settings
+from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, text
+
+
+def masked_study(sites, epsilon, colluding=1):
+    return federation_settings(
+        quorum=sites,
+        client=[{"id": f"site-{number}", "examples": 1000, "key": new_key()[1]} for number in range(sites)],
+        privacy=PRIVACY | {"epsilon": epsilon},
+        secure_aggregation={"colluding": colluding},
+    )
+
+
+def select_fallback(notices):
+    return [notice for notice in notices if notice.code == "weak-fallback"]
+
+
+def test_a_weak_fallback_has_its_epsilon_and_remedies_that_work():
+    settings = masked_study(sites=6, epsilon=4.0)
+    (notice,) = select_fallback(list_study_notices(settings))
+    assert format_spent(epsilon_if_masks_fail(settings)) in notice.sentence
+    assert "smaller privacy.epsilon" in notice.remedy
+    assert "larger secure_aggregation.colluding" in notice.remedy
+    assert select_fallback(list_study_notices(masked_study(sites=6, epsilon=3.5))) == []
+    assert select_fallback(list_study_notices(masked_study(sites=6, epsilon=4.0, colluding=2))) == []
+    assert select_fallback(add_study_notices(settings, [])) == []
+
+
+def test_more_collusion_is_no_remedy_for_three_sites():
+    (notice,) = select_fallback(list_study_notices(masked_study(sites=3, epsilon=9.0)))
+    assert "colluding" not in notice.remedy
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("site_effects", "words"), [(True, "our own outcome rate"), (False, "only their total")])
+def test_the_first_screen_promises_only_totals_without_site_effects(tmp_path, site_effects, words):
+    grove = MemberFolders(tmp_path, clients=("alder", "birch", "cedar"))
+    grove.start(secure_aggregation={}, table=TABLE | {"method": 2, "site_effects": site_effects})
+    assert words in text(grove.approve("alder"))

@@ -1,0 +1,83 @@
+"""Interactions and site effects in a consortium: who gets them, and what its members are told."""
+
+import pytest
+
+from fedbucket.consortium.protection import list_weakenings
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.versions import read_requirement
+from fedbucket.report.study_notices import list_study_notices
+from tests.support.data.tables import PATIENTS, PRIVACY, schema, table_settings
+from tests.support.studies.member_folders import MemberFolders, read_json, run, text
+from tests.support.studies.parties import DRAFT, Parties
+from tests.support.ui.visitor import finish
+
+EXACT = {"mechanism": "none"}
+
+
+def study(privacy=PRIVACY, **table):
+    return table_settings(
+        rounds=1, quorum=3, masked=True, privacy=privacy, table=schema(PATIENTS, method=2, holdout="secret", **table)
+    )
+
+
+@pytest.mark.parametrize(("privacy", "words"), [(PRIVACY, "with noise"), (EXACT, "without noise")])
+def test_the_review_says_what_site_effects_show(privacy, words):
+    (notice,) = set(list_study_notices(study(privacy, site_effects=True))) - set(list_study_notices(study(privacy)))
+    assert "size, outcome rate" in notice.sentence
+    assert words in notice.sentence
+    assert "Every holder of the model" in notice.detail
+    assert "also under secure aggregation" in notice.detail
+    assert "--no-site-effects" in notice.remedy
+
+
+@pytest.mark.parametrize(
+    ("privacy", "earlier", "is_weaker"),
+    [
+        (PRIVACY, {}, True),
+        (PRIVACY, {"site_effects": True}, False),
+        (PRIVACY, {"model": "counts"}, False),
+        (EXACT, {"model": "counts"}, True),
+    ],
+)
+def test_new_site_effects_are_weaker_protection_unless_noised_ones_follow_a_count(privacy, earlier, is_weaker):
+    assert bool(list_weakenings(study(privacy, **earlier), study(privacy, site_effects=True))) == is_weaker
+
+
+@pytest.mark.lengthy
+def test_start_leaves_out_what_a_member_cannot_run_and_adds_nothing_unasked(tmp_path, monkeypatch):
+    parties = Parties(tmp_path)
+    parties.invite(), parties.admit("lyon", "genoa")
+    (tmp_path / "parent/new.toml").write_text(DRAFT.replace("[table]", '[table]\npairs = "auto"\nsite_effects = true'))
+
+    def start(name, words):
+        output = parties.parent(f"start {words} --name {name} --purpose why --yes")
+        table = read_settings(parties.store, f"cardio.{name}").table
+        return output, (table.pairs, table.site_effects, read_requirement(parties.store, f"cardio.{name}").version)
+
+    whole, plain = ("auto", True, "0.4.0"), (False, False, "0.3.0")
+    assert start("whole", "new.toml")[1] == whole
+    assert start("old-draft", "federation.toml")[1] == plain
+    assert start("old-again", "--from old-draft")[1] == plain
+    assert start("count", "--from whole --set table.model=counts")[1] == (False, False, "0.2.0")
+    with monkeypatch.context() as patch:
+        patch.setattr("fedbucket.exchange.heartbeats.__version__", "0.3.0")
+        parties.run("lyon", "client run client.toml --once")
+    output, features = start("reduced", "new.toml")
+    assert features == plain
+    assert "leaves out pairwise interactions and the effect per site, which lyon (0.3.0) cannot run" in output
+    output, features = start("insisted", "new.toml --set table.site_effects=true")
+    assert features == whole
+    assert "must upgrade first: lyon (0.3.0)" in output
+
+
+@pytest.mark.lengthy
+def test_client_evaluate_warns_a_miscalibrated_site_and_names_the_remedy(tmp_path):
+    folders = MemberFolders(tmp_path)
+    rows = ["yes,yes"] * 20 + ["yes,no", "no,no"] * 190
+    (tmp_path / "alder/rows.csv").write_text("\n".join(["smoker,sick", *rows]))
+    finish(folders, privacy=EXACT)
+    output = text(run("client", "evaluate", folders.file("alder")))
+    assert "warning: The model is miscalibrated at alder" in output
+    assert "5 % observed" in output
+    assert "client personalize" in output
+    assert read_json("client", "evaluate", folders.file("alder"))["notices"][0]["code"] == "miscalibrated"

@@ -1,0 +1,14 @@
+"""Limits under which a table of a thousand rows is streamed, sampled and counted on disk."""
+
+from fedbucket.tables import arrow, delimited, survey, tally
+from tests.support.data.blocks import use_tiny_blocks
+
+
+def use_tiny_limits(monkeypatch, folder):
+    """Set them, and return the scratch folder."""
+    monkeypatch.setattr(tally, "_HELD_VALUES", 64)
+    monkeypatch.setattr(tally, "_PAGE", 4)
+    monkeypatch.setattr(survey, "_MOST_KEPT", 1000)
+    monkeypatch.setattr(arrow, "BLOCK_ROWS", 250)
+    monkeypatch.setattr(delimited, "_CHUNK_CHARACTERS", 8000)
+    return use_tiny_blocks(monkeypatch, folder)

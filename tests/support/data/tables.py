@@ -1,0 +1,117 @@
+"""Generated tables, and federations in memory that fit the additive model on them."""
+
+import csv
+from dataclasses import replace
+
+import numpy as np
+
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.client.masking.private_key import public_line
+from fedbucket.exchange import keys
+from fedbucket.exchange.guarantee import gaussian_mu
+from fedbucket.exchange.public import newest_model
+from fedbucket.exchange.settings import FederationSettings, Table, validate
+from fedbucket.exchange.stores import ANY_SIZE
+from fedbucket.exchange.weights import layout
+from fedbucket.learners.additive.methods import choose_learner
+from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.sums.learner import Study, run_in_memory
+from fedbucket.learners.sums.table_sums import TableSums
+from fedbucket.operations.start import first_table_model
+from fedbucket.tables.columns import Columns, Split
+from tests.support.federations.federation import Federation
+from tests.support.federations.masked import key_of
+
+NUMERIC = {"kind": "numeric"}
+PRIVACY = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
+PATIENTS = {"age": NUMERIC, "ph": NUMERIC, "ward": {"kind": "category", "levels": ["a", "b", "c"]}}
+
+
+def schema(inputs, classes=2, **more):
+    """Return the content of a [table] with the target y: so many classes, or a number for 0."""
+    target = {"kind": "category", "levels": [str(each) for each in range(classes)]} if classes else NUMERIC
+    task = "classification" if classes else "regression"
+    return {"version": 2, "task": task, "target": "y", "model": "additive", "columns": {**inputs, "y": target}} | more
+
+
+def table_of(inputs, classes=2, **more):
+    return validate(Table, schema(inputs, classes, **more), "table")
+
+
+def columns_of(**values):
+    arrays = {name: each.astype(np.float64 if each.dtype.kind == "f" else np.int32) for name, each in values.items()}
+    return Columns(arrays, np.ones(len(arrays["y"])))
+
+
+def patients(count, generator):
+    """Return rows of `PATIENTS` whose risk rises with age and falls with pH. The best AUC is about 0.86."""
+    age, ph, ward = (
+        generator.uniform(20, 90, count),
+        generator.normal(7.4, 0.08, count),
+        generator.integers(3, size=count),
+    )
+    logits = (age - 60) / 15 - 14 * (ph - 7.4) + (ward == 2) - 0.5
+    return columns_of(age=age.round(1), ph=ph.round(3), ward=ward, y=logits + generator.logistic(size=count) > 0)
+
+
+def fit(table, rows, epsilon=4.0, clients=4, rounds=15, seed=0, held_out=None):
+    """Return the model and the final state of a study in which each client adds its own noise."""
+    noise_sd = clients**0.5 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
+    learner = choose_learner(Study(table, rounds, round(rows.weights.sum()), noise_sd))
+    split = Split(rows, rows.take(slice(0)) if held_out is None else held_out)
+    state = run_in_memory(learner, split, np.random.default_rng(seed).standard_normal)
+    return AdditiveModel.from_state(table, state), state
+
+
+def write_csv(path, table, rows):
+    cells = {
+        name: np.array(column.levels)[rows.values[name]] if column.kind == "category" else rows.values[name]
+        for name, column in table.columns.items()
+    }
+    with path.open("w", newline="") as file:
+        csv.writer(file).writerows([list(cells), *zip(*cells.values(), strict=True)])
+    return path
+
+
+def table_settings(clients="abc", rounds=3, quorum=2, masked=False, examples=800, **sections):
+    roster = [
+        {"id": name, "examples": examples} | ({"key": public_line(key_of(name))} if masked else {}) for name in clients
+    ]
+    content = {
+        "name": "study",
+        "rounds": rounds,
+        "round": {"quorum": quorum, "deadline": 60},
+        "privacy": PRIVACY,
+        "table": schema(PATIENTS),
+        "client": roster,
+    } | ({"secure_aggregation": {"unmask_deadline": 60}} if masked else {})
+    return validate(FederationSettings, content | sections, "federation.toml")
+
+
+class TableFederation(Federation):
+    """A `Federation` whose clients read generated patients from files in `folder`."""
+
+    def __init__(self, folder, settings, rows=1000):
+        super().__init__(settings)
+        self.files, self._sums = {}, {}
+        for seed, name in enumerate(settings.roster):
+            own = patients(rows, np.random.default_rng(seed))
+            self.files[name] = write_csv(folder / f"{name}.csv", settings.table, own)
+
+    def client(self, name):
+        client = super().client(name)
+        masked = self.settings.secure_aggregation is not None
+        agreement = client.settings.agreement[0].model_copy(
+            update={"task": "table", "key": "env:K" if masked else None}
+        )
+        settings = client.settings.model_copy(update={"agreement": (agreement,), "data": str(self.files[name])})
+        learn = self._sums.setdefault(name, TableSums(settings, self.files[name].parent, None))
+        return replace(client, settings=settings, learn=learn, open_key=lambda _: key_of(name))
+
+    def start(self):
+        parent_rounds.start(self.parent_bucket, self.settings, first_table_model(self.settings))
+        return self
+
+    def state(self, round_=None):
+        round_ = newest_model(self.parent_bucket, self.settings.name) if round_ is None else round_
+        return layout.load(self.parent_bucket.read(str(keys.Model(self.settings.name, round_)), limit=ANY_SIZE))

@@ -1,0 +1,1 @@
+"""Packaged and running parties."""

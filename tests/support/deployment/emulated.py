@@ -1,0 +1,21 @@
+"""A federation of three hospitals on emulated clouds."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import emulation
+from fedbucket.scaffold import new_federation
+
+needs_azurite = pytest.mark.skipif(emulation.find_azurite() is None, reason="Azurite is not installed: make azurite")
+
+
+def federation(folder: Path, rounds: int) -> Path:
+    """Three hospitals, without noise and without baselines: one in each place."""
+    new_federation(folder / "trial")
+    settings, local = folder / "trial" / "federation.toml", folder / "trial" / "local.toml"
+    settings.write_text(settings.read_text().replace("rounds = 20", f"rounds = {rounds}"))
+    local.write_text("baselines = false\n" + local.read_text())
+    return settings

@@ -1,0 +1,25 @@
+"""A client of a finished run, and commands that run without torch."""
+
+import shutil
+import subprocess
+import sys
+
+from fedbucket.exchange.settings import read_federation
+
+
+def deploy(run, folder):
+    """Return the client.toml of client a, with a copy of the run's bucket and of its private state."""
+    study = run.parents[1] / "study"
+    shutil.copytree(run / "buckets/parent", folder / "parent")
+    shutil.copytree(run / "private/a", folder / "state")
+    shutil.copy(study / "clients/a.csv", folder)
+    pin = read_federation(study / "federation.toml").sha256
+    own = (study / "clients/a.toml").read_text()
+    state, parent = ((folder / name).as_uri() for name in ("state", "parent"))
+    (folder / "client.toml").write_text(f'state = "{state}"\n{own}parent = "{parent}"\nsettings_sha256 = "{pin}"\n')
+    return folder / "client.toml"
+
+
+def without_torch(*arguments):
+    code = "import sys; sys.modules['torch'] = None; from fedbucket.commands import main; main()"
+    return subprocess.run([sys.executable, "-c", code, *arguments], capture_output=True, text=True, check=False)

@@ -1,0 +1,26 @@
+"""Build the packages of the cloud functions."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+
+ROOT = Path(__file__).parents[3]
+TASK = ROOT / "examples/digits/task.py"
+RUNS = ("torch/__init__.py", "torch/lib/libtorch_cpu.so", "torch/bin/torch_shm_manager", "torch/testing/__init__.py")
+
+
+def filled(folder: Path, *names: str) -> Path:
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(bytes(10**6))
+    return folder
+
+
+def packaged(out: Path, *options: str) -> str:
+    done = CliRunner().invoke(main, ["package", "azure", "--out", str(out), "--task", str(TASK), *options])
+    assert done.exit_code == 0, done.output
+    return done.output

@@ -1,0 +1,1 @@
+"""Small federations, mostly in memory."""

@@ -1,0 +1,93 @@
+"""A federation from `new --weights`, deployed in folders."""
+
+import uuid
+
+import numpy as np
+
+import fedbucket
+from fedbucket.aggregator import rounds
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.exchange import keys
+from fedbucket.exchange.settings import read_federation
+from fedbucket.exchange.stores import ANY_SIZE, open_store
+from fedbucket.exchange.weights import layout
+from tests.support.studies.member_folders import run
+
+EXAMPLES = {"north": 300, "south": 200, "west": 100}
+INITIAL = {"w": np.zeros((2, 3), np.float32), "scale": np.ones((), np.float32), "steps": np.array(7)}
+
+
+def must(*words):
+    result = run(*words)
+    assert result.exit_code == 0, result.output
+    return " ".join(result.output.split())
+
+
+def create(folder, *options, initial=INITIAL):
+    np.savez(folder / "initial.npz", **initial)
+    clients = [f"--client={client}={examples}" for client, examples in EXAMPLES.items()]
+    return must("new", folder / "loop", "--weights", folder / "initial.npz", "--rounds", 2, *clients, *options)
+
+
+def poll(connection):
+    """Return the open round, or None."""
+    try:
+        return next(connection.rounds(timeout=0), None)
+    except TimeoutError:
+        return None
+
+
+def shifted(weights, by):
+    return {name: array + by for name, array in weights.items()}
+
+
+class Federation:
+    def __init__(self, folder, *options, initial=INITIAL, edit=lambda text: text):
+        if not (folder / "loop").exists():
+            create(folder, *options, initial=initial)
+        for file in (folder / "loop").rglob("*.toml"):
+            file.write_text(edit(file.read_text()))
+        self.folder, self.bucket = folder / "loop", open_store((folder / "bucket").as_uri())
+        self.settings = read_federation(self.folder / "federation.toml")
+        for client in self.settings.roster:
+            state = f'state = "{(folder / client).as_uri()}"\n'
+            pins = f'parent = "{self.bucket.url}"\nsettings_sha256 = "{self.settings.sha256}"\n'
+            self.file(client).write_text(state + self.file(client).read_text() + pins)
+            if self.settings.guarantee:
+                must("privacy", "open", self.file(client))
+        self.start_output = must("start", self.folder / "federation.toml", "--parent", self.bucket.url)
+
+    def file(self, client="north"):
+        return self.folder / "clients" / f"{client}.toml"
+
+    def connect(self, client="north"):
+        return fedbucket.connect(self.file(client), quiet=True)
+
+    def sweep(self):
+        rounds.sweep(rounds.Parent(self.bucket, open_store, 0), uuid.uuid4().hex)
+
+    def finish_round(self, train=lambda client, weights: shifted(weights, 1)):
+        """Let every client that has not answered submit, each step from a new connection."""
+        self.answer_round(lambda client, round_: round_.submit(train(client, round_.weights)))
+
+    def answer_round(self, answer):
+        """Call answer(client, round) for every client that has not answered, and close the round."""
+        for client in EXAMPLES:
+            if round_ := poll(self.connect(client)):
+                answer(client, round_)
+        self.sweep()
+        for client in EXAMPLES:
+            poll(self.connect(client))
+        self.sweep()
+
+    def model(self, number):
+        return layout.load(self.bucket.read(str(keys.Model("loop", number)), limit=ANY_SIZE))
+
+    def upload(self, round_=0):
+        return self.bucket.read(str(keys.Answer("loop", "north", round_)), limit=ANY_SIZE)
+
+    def uploads(self):
+        return [info.key for info in self.bucket.list(keys.updates("loop", "north"))]
+
+    def count_charges(self):
+        return len(Ledger(self.connect().state, "data").charges(self.settings.sha256))

@@ -1,0 +1,46 @@
+"""Federations in memory whose clients mask their updates."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from hashlib import sha256
+from typing import Any
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from fedbucket.client.masking.private_key import public_line
+from fedbucket.client.rounds import Client
+from fedbucket.exchange.settings import FederationSettings
+from tests.support.federations.federation import Federation
+from tests.support.settings import federation_settings
+
+FIVE = ("alder", "birch", "cedar", "doug", "elm")
+
+
+def key_of(client: str) -> X25519PrivateKey:
+    """Return the private key of a client: always the same, so that a failure can be looked at again."""
+    return X25519PrivateKey.from_private_bytes(sha256(client.encode()).digest())
+
+
+def masked_settings(
+    clients: Sequence[str] = FIVE, quorum: int = 4, inboxes: bool | Sequence[str] = True, **sections: Any
+) -> FederationSettings:
+    """Return the settings of a federation with secure aggregation; arguments as `federation_settings` has them."""
+    plain = federation_settings(clients, quorum=quorum, inboxes=inboxes)
+    entries = [
+        entry.model_dump(mode="json", exclude_none=True) | {"key": public_line(key_of(entry.id))}
+        for entry in plain.client
+    ]
+    secure = {"secure_aggregation": {"colluding": 1}} | sections
+    return federation_settings(clients, quorum=quorum, client=entries, **secure)
+
+
+class MaskedFederation(Federation):
+    """A `Federation` whose clients have keys."""
+
+    def client(self, name: str) -> Client:
+        """Return what the functions of a client work with."""
+        client = super().client(name)
+        (agreement,) = client.settings.agreement
+        agreed = agreement.model_copy(update={"key": "env:KEY"})
+        settings = client.settings.model_copy(update={"agreement": (agreed,)})
+        return replace(client, settings=settings, open_key=lambda _: key_of(name))

@@ -1,0 +1,38 @@
+"""Two of the parent's functions that run at the same time."""
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+
+from fedbucket.exchange import keys
+from fedbucket.exchange.triggers.events import ObjectCreated
+from tests.support.federations.federation import Federation
+from tests.support.stores.turns import Chooser, Turns, interruptions
+
+Act = Callable[[Federation], object]
+
+
+def receipt_event(client: str) -> ObjectCreated:
+    key = str(keys.Receipt("orchard", 0, client))
+    return ObjectCreated("parent", key, f"parent:{key}")
+
+
+def schedules(prepare: Callable[[], Federation], first: Act, second: Act) -> list[Chooser]:
+    """Return choosers for all interruptions of one by the other, and 50 random ones."""
+    calls = []
+    for act in (first, second):
+        federation, turns = prepare(), Turns()
+        federation.watch = turns.watch
+        turns.run([partial(act, federation)], min)
+        calls += turns.calls
+    return [*interruptions(calls), *(Random(seed).choice for seed in range(50))]
+
+
+def race(prepare: Callable[[], Federation], first: Act, second: Act, choose: Chooser) -> Federation:
+    """Return the federation after the race; none of the two may raise."""
+    federation, turns = prepare(), Turns()
+    federation.watch = turns.watch
+    turns.run([partial(first, federation), partial(second, federation)], choose)
+    assert turns.errors == [None, None], turns.steps
+    federation.watch = lambda store: store
+    return federation

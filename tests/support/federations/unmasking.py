@@ -1,0 +1,41 @@
+"""Inspect and tamper with a round that waits to be unmasked."""
+
+from fedbucket.exchange import keys
+from fedbucket.exchange.records import Outcome, UnmaskRequest
+from tests.support.federations.masked import MaskedFederation, masked_settings
+
+
+def opened(rounds: int = 1, **sections: object) -> MaskedFederation:
+    """Return a federation whose first cohort waits for its masks to be removed."""
+    federation = MaskedFederation(masked_settings(rounds=rounds, **sections)).start()
+    federation.deliver_until(keys.UnmaskTicket("orchard", 0))
+    federation.events.clear()
+    return federation
+
+
+def request(federation: MaskedFederation, client: str, round_: int = 0) -> UnmaskRequest:
+    key = str(keys.UnmaskRequest("orchard", client, round_))
+    return UnmaskRequest.from_bytes(federation.parent_bucket.read(key), key)
+
+
+def outcome(federation: MaskedFederation, round_: int = 0) -> Outcome:
+    key = str(keys.Outcome("orchard", round_))
+    return Outcome.from_bytes(federation.parent_bucket.read(key), key)
+
+
+def replaced(federation: MaskedFederation, key: keys.Key, data: bytes) -> None:
+    """Let the parent put another object in place of its own."""
+    federation.parent_bucket.remove(str(key))
+    federation.parent_bucket.create(str(key), data)
+
+
+def garbled(federation: MaskedFederation, dealer: str, recipients: tuple[str, ...]) -> None:
+    """Let `dealer` have sealed nothing of use for `recipients`."""
+    for recipient in recipients:
+        asked = request(federation, recipient)
+        rows = [
+            member.model_copy(update={"row": b"\0" * len(member.row)}) if member.client == dealer else member
+            for member in asked.members
+        ]
+        changed = asked.model_copy(update={"members": tuple(rows)})
+        replaced(federation, keys.UnmaskRequest("orchard", recipient, 0), changed.to_bytes())

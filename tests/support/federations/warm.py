@@ -1,0 +1,62 @@
+"""A federation in memory whose parties keep their caches between calls, and whose requests are counted."""
+
+from collections import Counter
+from functools import cached_property
+
+from fedbucket.exchange import keys
+from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.settings import PRIVATE
+from tests.support.stores.watched import WatchedStore
+
+
+class WarmFederation(MaskedFederation):
+    """One warm instance per party.
+
+    Attributes:
+        requests: how often each party has made each request, by the party and the request.
+    """
+
+    def __init__(self, settings):
+        super().__init__(settings, watch=lambda store: WatchedStore(store, self._count, lambda _: None))
+        self.requests = Counter()
+        self._clients = {}
+        self._party = "parent"
+
+    @cached_property
+    def parent(self):
+        return super().parent
+
+    def client(self, name):
+        if name not in self._clients:
+            self._clients[name] = self.cold_client(name)
+        return self._clients[name]
+
+    def cold_client(self, name):
+        return super().client(name)
+
+    def deliver(self, event):
+        self._party = event.bucket
+        super().deliver(event)
+
+    def advance_to(self, key):
+        """Deliver events until that of `key` is the next one."""
+        self.events.insert(0, self.deliver_until(key))
+
+    def count_round(self, round_):
+        """Run up to the end of a round, and return its requests."""
+        self.advance_to(keys.Model(self.settings.name, round_))
+        self.requests.clear()
+        self.advance_to(keys.Model(self.settings.name, round_ + 1))
+        return self.requests.copy()
+
+    def _count(self, call):
+        if not call.startswith(("begin", "write")):  # a small stream is sent by its commit
+            self.requests[self._party, call] += 1
+        return 0
+
+
+def start_private_federation(rounds):
+    """Start three warm clients with differential privacy and secure aggregation."""
+    strategy = {"name": "fedavg", "weights": "uniform"}
+    settings = masked_settings(FIVE[:3], 3, rounds=rounds, privacy=PRIVATE, strategy=strategy)
+    return WarmFederation(settings).start()

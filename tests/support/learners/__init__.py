@@ -1,0 +1,1 @@
+"""Data and checks for table models."""

@@ -1,0 +1,39 @@
+"""Studies of the additive model in memory, in which each site sums its own rows."""
+
+import numpy as np
+
+from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.learners.additive.kind import AdditiveKind
+from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.plans import learner_for
+from fedbucket.tables.columns import Split
+from tests.support.data.tables import NUMERIC, columns_of, table_of
+
+INPUTS = {"age": NUMERIC, "dose": NUMERIC, "noise": NUMERIC, "ward": {"kind": "category", "levels": ["a", "b", "c"]}}
+
+
+def draw(count, seed, classes=2, level=0.0, mean_age=0.0, interaction=0.0):
+    """Return rows whose score is level + dose + interaction × (age × dose + age × [ward is c])."""
+    generator = np.random.default_rng(seed)
+    age, dose, noise = generator.normal([mean_age, 0, 0], 1, (count, 3)).T
+    ward = generator.integers(3, size=count)
+    score = level + dose + interaction * age * (dose + 1.5 * (ward == 2)) + generator.logistic(size=count)
+    return columns_of(
+        age=age, dose=dose, noise=noise, ward=ward, y=np.digitize(score, range(classes - 1)) if classes else score
+    )
+
+
+def fit_sites(sites, classes=2, noise_sd=1.3, pair_rounds=0, site_effects=True, absent=lambda round_, kind: ()):
+    """Return the model and its tensors. It is evaluated on its training rows."""
+    table, rows = table_of(INPUTS, classes, method=2, site_effects=site_effects), sum(map(len, sites.values()))
+    learner = learner_for(Study(table, 15, rows, noise_sd, tuple(sites), pair_rounds))
+    state, generator = learner.initial_state(), np.random.default_rng(0)
+    own = {site: learner.for_site(site) for site in sites}
+    for round_, planned in enumerate(learner.plan):
+        missing, deviation = tuple(absent(round_, planned.kind)), learner.study.noise_at(planned.share)
+        present = {site: each for site, each in sites.items() if site not in missing}
+        values = sum(own[site].row_sum(round_, state, Split(each, each)) for site, each in present.items())
+        coverage = sum(map(len, present.values())) / rows
+        total = Total(values + generator.normal(0, deviation, planned.size), deviation, coverage, absent=missing)
+        state = learner.advance(round_, state, total if present else None)
+    return AdditiveKind.load(TableModelFile(table, state, "a test"), "the model"), state

@@ -1,0 +1,39 @@
+"""Generated rows with interactions, gaps and categories, and boosted trees fitted on them in memory."""
+
+import numpy as np
+
+from fedbucket.exchange.sums import Total
+from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.trees.learner import TreesLearner
+from fedbucket.learners.trees.model import BoostedTrees
+from fedbucket.tables.columns import Split
+from tests.support.data.tables import NUMERIC, columns_of, table_of
+
+INPUTS = {"a": NUMERIC, "b": NUMERIC, "ward": {"kind": "category", "levels": list("pqrst")}}
+
+
+def tree_table(classes=2, inputs=INPUTS, **more):
+    return table_of(inputs, classes, model="trees", **more)
+
+
+def generate(count, classes=2, seed=0):
+    """Return rows whose target no additive model fits. It also depends on whether `b` is missing."""
+    random = np.random.default_rng(seed)
+    a, b, ward = random.normal(size=count), random.lognormal(10, 1, count).round(), random.integers(6, size=count)
+    is_missing = random.random(count) < 0.15
+    signal = 2 * np.sign(a) * np.where(is_missing, 2, np.sign(np.log(b) - 10)) + 2 * (ward % 2) * (a > 0.5)
+    noisy = signal + random.normal(size=count)
+    y = np.searchsorted(np.linspace(-3, 3, classes + 1)[1:-1], noisy) if classes else 1e6 + 1000 * noisy
+    return columns_of(a=a, b=np.where(is_missing, np.nan, b), ward=ward, y=y)
+
+
+def fit(table, sites, rounds=8, held_out=None, absent=lambda round_: ()):
+    """Return the model and the final state, from the sums of several sites. `absent` gives those missing in a round."""
+    learner = TreesLearner(Study(table, rounds, sum(map(len, sites)), 0.0))
+    nothing = sites[0].take(slice(0))
+    splits = [Split(rows, each) for rows, each in zip(sites, held_out or [nothing] * len(sites), strict=True)]
+    state = learner.initial_state()
+    for round_ in range(len(learner.plan)):
+        sums = [learner.row_sum(round_, state, split) for at, split in enumerate(splits) if at not in absent(round_)]
+        state = learner.advance(round_, state, Total(sum(sums), 0.0) if sums else None)
+    return BoostedTrees.from_state(table, learner.schedule, state), state

@@ -1,0 +1,13 @@
+"""The members for whom the tests propose studies."""
+
+from fedbucket.exchange.consortium import MemberEntry, Members
+
+SITES = {"basel": 900, "genoa": 2000, "lyon": 700}
+MEMBERS = Members(
+    consortium="cardio",
+    id="1" * 64,
+    members=tuple(
+        MemberEntry(id=site, signing_key=f"ed25519:{place:064x}", examples=rows)
+        for place, (site, rows) in enumerate(SITES.items())
+    ),
+)

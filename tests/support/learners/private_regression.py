@@ -1,0 +1,37 @@
+"""Private fits of a misspecified regression."""
+
+import numpy as np
+
+from benchmarks.tables.regression import fit_sites, total_noise
+from fedbucket.tables.columns import Columns
+from tests.support.data.tables import NUMERIC, table_of
+
+NOISE = total_noise(4.0, masked=False, clients=3)
+FLAG = {"kind": "category", "levels": ["0", "1"]}
+
+
+def misfit(kind, count=5000, spread=0.8, **more):
+    """A skewed marker acts by its logarithm, and the model takes it as it is. Counts are overdispersed."""
+    random = np.random.default_rng(0)
+    marker, treated = random.lognormal(0, spread, count), random.integers(2, size=count)
+    linear = 0.7 * np.log(marker) + 0.4 * treated - 1
+    values, inputs = {"marker": marker, "treated": treated}, {"marker": NUMERIC, "treated": FLAG}
+    section = {"version": 2} | more
+    if kind == "survival":
+        event, censoring = random.weibull(1.3, count) * 4 / np.exp(linear), random.uniform(1, 5, count)
+        values |= {"years": np.minimum(event, censoring), "y": (event <= censoring) * 1}
+        section |= {"time": "years", "event": "1", "grid": [1, 2, 3, 4, 5]}
+        return table_of(inputs | {"years": NUMERIC}, model=kind, survival=section), Columns(values, np.ones(count))
+    table = table_of(inputs, 2 * (kind == "binomial"), model="glm", glm=section | {"family": kind})
+    if kind == "binomial":
+        values["y"] = (linear + random.logistic(size=count) > 0) * 1
+    else:
+        counts = random.poisson(random.gamma(1, 5 * np.exp(linear))) * 1.0
+        values["y"] = counts if kind == "poisson" else linear + random.standard_normal(count)
+        target = table.columns["y"].model_copy(update={"range": (0.0, 40.0) if kind == "poisson" else (-8.0, 8.0)})
+        table = table.model_copy(update={"columns": {**table.columns, "y": target}})
+    return table, Columns(values, np.ones(count))
+
+
+def fit(table, rows, noise_sd=NOISE):
+    return fit_sites(table, [rows], noise_sd, np.random.default_rng(1))

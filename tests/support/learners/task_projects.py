@@ -1,0 +1,23 @@
+"""A task of several files, and its digest."""
+
+from fedbucket.exchange.task_files import read_task_files
+
+PROJECT = {
+    "task.py": "import json\nimport lib.layers\nSIZE = 2\ndef initial_weights(): return lib.layers.build()\n"
+    "def train():\n    from nets import SCALE\n    return SCALE\n",
+    "nets.py": "SCALE = 1\n",
+    "lib/__init__.py": "",
+    "lib/layers.py": "from . import sizes\ndef build(): return sizes.width()\n",
+    "lib/sizes.py": "import task\ndef width(): return 3 * task.SIZE\n",
+}
+
+
+def write(folder, files=PROJECT, **changed):
+    for name, text in (files | {f"{name}.py": text for name, text in changed.items()}).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    return folder
+
+
+def digest(path):
+    return read_task_files(path).sha256

@@ -1,0 +1,66 @@
+"""Tiny encoders with random weights, and images and texts that even these can tell apart."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import torch
+import transformers
+from PIL import Image
+from tokenizers import Tokenizer, models, pre_tokenizers
+
+from fedbucket.learners.encoder.cache import EmbeddingCache
+from fedbucket.learners.encoder.embedder import Embedder
+from fedbucket.learners.encoder.files import pin_encoder
+
+WORDS = {"no": ("calm", "stable", "routine", "fine"), "yes": ("bleeding", "collapse", "acute", "fever")}
+COLOURS = {"blue": (30, 30, 220), "green": (30, 220, 30), "red": (220, 30, 30)}
+SIZES = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
+
+
+def save_encoder(folder, reads, **settings):
+    folder.mkdir(parents=True)
+    torch.manual_seed(0)
+    if reads == "image":
+        model = transformers.ViTModel(
+            transformers.ViTConfig(image_size=8, patch_size=4, initializer_range=0.2, **SIZES)
+        )
+        (folder / "preprocessor_config.json").write_text(json.dumps({"image_mean": [0.5] * 3, "image_std": [0.5] * 3}))
+    else:
+        vocabulary = {word: index for index, word in enumerate(("?", "a", *WORDS["no"], *WORDS["yes"], "zebra"))}
+        tokenizer = Tokenizer(models.WordLevel(vocabulary, unk_token="?"))
+        tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+        tokenizer.save(str(folder / "tokenizer.json"))
+        # "zebra" has no row in the weights, so that the encoder fails on any text with it.
+        config = transformers.BertConfig(vocab_size=len(vocabulary) - 1, max_position_embeddings=34, **SIZES)
+        model = transformers.BertModel(config)
+    (folder / "config.json").write_text(json.dumps(json.loads(model.config.to_json_string()) | settings))
+    model.save_pretrained(folder / "saved")
+    (folder / "saved/model.safetensors").rename(folder / "model.safetensors")
+    return folder
+
+
+def write_images(folder, count, seed=0):
+    """Write so many images of each colour, and return their paths."""
+    generator, paths = np.random.default_rng(seed), []
+    for name, colour in COLOURS.items():
+        (folder / name).mkdir(parents=True)
+        for number in range(count):
+            paths.append(folder / name / f"{number}.png")
+            Image.fromarray((colour + generator.integers(-30, 30, (8, 8, 3))).astype(np.uint8)).save(paths[-1])
+    return paths
+
+
+def write_notes(path, count, seed=0):
+    """Write a table with two notes of each patient. Some have line breaks, and one is longer than a usual cell."""
+    generator, lines = np.random.default_rng(seed), ["patient_id,age,note,urgent"]
+    for row in range(count):
+        urgent = generator.choice(list(WORDS))
+        note = " ".join(generator.choice(WORDS[urgent], 6)) + ",\n" * (row % 7 == 3) + " calm" * 300 * (row == 5)
+        lines.append(f'P{seed}-{row // 2},{generator.integers(10, 90)},"{note}",{urgent}')
+    path.write_text("\n".join(lines))
+    return path
+
+
+def embed(folder, reads, cells):
+    return Embedder(pin_encoder(str(folder), reads, "x"), None, EmbeddingCache(), "test").embed(cells, Path())

@@ -1,0 +1,1 @@
+"""PyTorch tasks and checks of their gradients."""

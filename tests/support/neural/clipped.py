@@ -1,0 +1,62 @@
+"""The clipped sum of a whole batch, in one call."""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from fedbucket.learners.neural.per_example import float32_sum as narrow
+from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients, ClippedSum
+from fedbucket.learners.neural.per_example.layer_hooks import Loss
+from fedbucket.learners.neural.per_example.slots import HOLE, Slots, enough_slots
+
+
+@contextmanager
+def narrow_sums(wanted: bool = True) -> Iterator[None]:
+    """Let small models take the way of large ones, in float32, if that is `wanted`."""
+    with pytest.MonkeyPatch.context() as patch:
+        if wanted:
+            patch.setattr(narrow, "_WEIGHTS", (1, narrow._WEIGHTS[1]))
+        yield
+
+
+def in_order(rows: int, declared: int | None = None) -> Slots:
+    """Return `rows` rows in the first slots of as many as `declared` examples have: no secret at all."""
+    places = np.arange(enough_slots(declared or rows or 1))
+    return np.where(places < rows, places, HOLE)
+
+
+def without(slots: Slots, row: int) -> Slots:
+    """Return the slots of the neighbour that lacks one row: all others stay where they sit."""
+    return np.where(slots == row, HOLE, slots - (slots > row))
+
+
+def clipped_gradient_sum(
+    model: nn.Module,
+    loss: Loss,
+    inputs: Tensor,
+    targets: Tensor,
+    clip_norm: float,
+    micro_batch: int | None = None,
+    slots: Slots | None = None,
+) -> ClippedSum:
+    """Return the sum over all rows, in order where no slots are given."""
+    slots = in_order(len(inputs)) if slots is None else slots
+    return ClippedGradients(model, loss, clip_norm, micro_batch)(inputs, targets, slots)
+
+
+def one_by_one(model, x, y, clip_norm):
+    parameters = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+    sums = {name: torch.zeros(parameter.shape, dtype=torch.float64) for name, parameter in parameters.items()}
+    for i in range(len(x)):
+        loss = functional.cross_entropy(model(x[i : i + 1]), y[i : i + 1])
+        gradients = [gradient.double() for gradient in torch.autograd.grad(loss, list(parameters.values()))]
+        norm = math.sqrt(sum(float(gradient.square().sum()) for gradient in gradients))
+        for total, gradient in zip(sums.values(), gradients, strict=True):
+            total += gradient * min(1.0, clip_norm / norm)
+    return sums

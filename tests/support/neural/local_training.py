@@ -1,0 +1,23 @@
+"""A client's local training without privacy, and its assignment."""
+
+from pathlib import Path
+from typing import Any
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.exchange.settings import FederationSettings
+from fedbucket.learners.neural.local_training import LocalTraining
+from tests.support.settings import client_settings
+
+
+def no_noise(count: int) -> Any:
+    raise AssertionError(f"{count} draws of noise in a training without privacy")
+
+
+def learning(folder: Path, settings: FederationSettings, client: str = "birch") -> LocalTraining:
+    own = client_settings(client, settings).model_copy(update={"data": "own.npz"})
+    return LocalTraining(own, folder, no_noise, no_noise)
+
+
+def assigned(settings: FederationSettings, model: bytes) -> Assignment:
+    return Assignment(client_settings("birch", settings).agreement[0], settings, 0, model, None, NO_CHECKPOINTS)

@@ -1,0 +1,53 @@
+"""Run folders as a finished run leaves them, written in no time: nothing is trained for them."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+from tests.support.reports.report_runs import DP, make_rounds, make_summary, names
+from tests.support.settings import federation_settings
+
+CLIENTS = names(3)
+
+
+def said(*arguments: object, status: int = 0) -> str:
+    """Run the command line, hold it to its exit status, and return what it says."""
+    done = CliRunner().invoke(main, list(map(str, arguments)))
+    assert done.exit_code == status, f"status {done.exit_code}\n{done.output}\n{done.exception!r}"
+    return done.output
+
+
+def write_run(name: str, correct: int = 90, answer: int = 30, spent: float | None = None, **sections: Any) -> Path:
+    """Write runs/NAME, whose model gives the first `correct` of 100 test rows their classes.
+
+    Args:
+        answer: of how many rows the majority class is right; other rows would have another number.
+        spent: the ε of the first client; None for a run without privacy.
+        sections: of the settings.
+    """
+    folder = Path("runs") / name
+    folder.mkdir(parents=True)
+    rounds = make_rounds(CLIENTS, 5)
+    rounds[3]["shared_metrics"] = {CLIENTS[1]: {"accuracy": 0.7}}
+    privacy = {"mechanism": "none"}
+    if spent is not None:
+        account = {"epsilon_spent": spent, "epsilon_budget": 9.0, "delta": 1e-6}
+        privacy = DP | {"epsilon": 8.0, "delta": 1e-5, "by_client": {CLIENTS[0]: account}}
+    settings = federation_settings(CLIENTS, **sections).model_dump(mode="json")
+    more = {"gains": {}, "privacy": privacy, "settings": settings, "date": "2026-03-01"}
+    summary = make_summary(CLIENTS, rounds, metrics={"federated": {"accuracy": correct / 100}}, **more)
+    (folder / "summary.json").write_text(json.dumps(summary))
+    (folder / "rounds.jsonl").write_text("".join(json.dumps(line) + "\n" for line in rounds))
+    scores = {"federated": {"": scored(correct)}, "constant": {"": scored(answer) | {"answer": "majority class"}}}
+    (folder / "comparison.json").write_text(json.dumps(scores))
+    (folder / "model.safetensors").write_bytes(b"weights")
+    return folder
+
+
+def scored(correct: int) -> dict[str, Any]:
+    """Scores on 100 rows in ten groups, row r being in group r % 10."""
+    parts = [sum(row < correct for row in range(100) if row % 10 != out) / 90 for out in range(10)]
+    return {"rows": 100, "metrics": {"accuracy": correct / 100}, "partial": [{"accuracy": part} for part in parts]}

@@ -1,0 +1,1 @@
+"""Emulators, databases and other local servers."""

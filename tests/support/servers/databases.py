@@ -1,0 +1,77 @@
+"""Databases for tests: SQLite and DuckDB files, and a PostgreSQL and a MariaDB server per process."""
+
+import atexit
+import sqlite3
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+import duckdb
+import pytest
+
+from emulation.postgresql import Postgres, find_programs, running_postgres
+from tests.support.servers.mariadb import MariaDb, find_mariadb, running_mariadb
+
+_running = ExitStack()
+atexit.register(_running.close)
+
+
+@cache
+def postgres() -> Postgres:
+    """Start the server at the first need."""
+    if (programs := find_programs()) is None:
+        pytest.skip("PostgreSQL is not installed: `make tools`")
+    return _running.enter_context(running_postgres(programs))
+
+
+@cache
+def mariadb() -> MariaDb:
+    """Start the server at the first need."""
+    if (program := find_mariadb()) is None:
+        pytest.skip("MariaDB is not installed: `apt install mariadb-server-core mariadb-client-core`")
+    return _running.enter_context(running_mariadb(program))
+
+
+SERVERS = {"postgresql": postgres, "psycopg2": postgres, "mariadb": mariadb}
+
+
+@dataclass(frozen=True)
+class ScratchDatabase:
+    """An empty database, by its file or its name on the server."""
+
+    dialect: str
+    name: str
+
+    @classmethod
+    def create(cls, dialect: str, path: Path) -> "ScratchDatabase":
+        if dialect in SERVERS:
+            return cls(dialect, SERVERS[dialect]().create_database())
+        if dialect == "duckdb":
+            duckdb.connect(path).close()
+        path.touch()
+        return cls(dialect, str(path))
+
+    @property
+    def url(self) -> str:
+        if self.dialect not in SERVERS:
+            return f"{self.dialect}:///{self.name}"
+        url = SERVERS[self.dialect]().url(self.name)
+        return url.replace("+psycopg", "+psycopg2") if self.dialect == "psycopg2" else url
+
+    def execute(self, script: str) -> None:
+        if self.dialect == "mariadb":
+            mariadb().execute(script, self.name)
+        elif self.dialect in SERVERS:
+            with postgres().connect(self.name) as connection:
+                connection.execute(script)
+        elif self.dialect == "duckdb":
+            with duckdb.connect(self.name) as connection:
+                connection.execute(script)
+        else:
+            with closing(sqlite3.connect(self.name)) as connection:
+                connection.executescript(script)
+
+
+DIALECTS = ["sqlite", pytest.param("postgresql", marks=pytest.mark.lengthy)]
+ALL_DIALECTS = ["sqlite", *(pytest.param(name, marks=pytest.mark.lengthy) for name in (*SERVERS, "duckdb"))]

@@ -1,0 +1,1 @@
+"""Stores that tests inspect, restrict or break."""

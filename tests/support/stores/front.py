@@ -1,0 +1,109 @@
+"""A loopback HTTP server in front of an emulator, which imitates a real store's rules or a slow link."""
+
+import http.client
+import re
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from threading import Thread
+
+import pytest
+
+from tests.support.servers import emulators
+from tests.support.stores.behind import behind
+
+BLOCK = 2**16
+
+
+@dataclass
+class Request:
+    method: str
+    path: str
+    headers: dict[str, str]  # by lower-case name; a rule may edit them
+    body: bytes
+
+
+@dataclass
+class Front:
+    """`rule` returns (status, error code) to refuse a request; `pause` is the seconds between two blocks of a body."""
+
+    url: str
+    rule: Callable[[Request], tuple[int, str] | None] = lambda request: None
+    pause: float = 0.0
+    requests: list[tuple[str, str]] = field(default_factory=list)
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_GET(self):
+        front, body, length = self.server.front, bytearray(), int(self.headers.get("Content-Length") or 0)
+        while len(body) < length:
+            if not (block := self.rfile.read(min(BLOCK, length - len(body)))):
+                raise ConnectionError
+            body += block
+            time.sleep(front.pause)
+        headers = {name.lower(): value for name, value in self.headers.items() if name.lower() != "expect"}
+        request = Request(self.command, self.path, headers, bytes(body))
+        front.requests.append((request.method, request.path))
+        status, answer_headers, data = self.refuse(*refusal) if (refusal := front.rule(request)) else self.ask(request)
+        self.send_response_only(status)
+        for name, value in answer_headers:
+            self.send_header(name, value)
+        self.end_headers()
+        for offset in range(0, len(data), BLOCK):
+            self.wfile.write(data[offset : offset + BLOCK])
+            time.sleep(front.pause)
+
+    do_HEAD = do_POST = do_PUT = do_DELETE = do_GET  # noqa: N815 - the library's names
+
+    def refuse(self, status, code):
+        data = b"" if self.command == "HEAD" else f"<Error><Code>{code}</Code></Error>".encode()
+        return status, [("x-ms-error-code", code), ("Content-Length", str(len(data)))], data
+
+    def ask(self, request):
+        connection = http.client.HTTPConnection(self.server.upstream)
+        connection.request(request.method, request.path, request.body, request.headers)
+        answer = connection.getresponse()
+        data = answer.read()
+        connection.close()
+        headers = [each for each in answer.getheaders() if each[0].lower() != "transfer-encoding"]
+        if answer.getheader("Content-Length") is None:
+            headers.append(("Content-Length", str(len(data))))
+        return answer.status, headers, data
+
+    def log_message(self, *_):
+        pass
+
+
+class Server(ThreadingHTTPServer):
+    def server_bind(self):
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BLOCK)  # or the kernel hides a slow reader
+        super().server_bind()
+
+    def handle_error(self, *_):
+        pass
+
+
+@contextmanager
+def fronted(cloud: str) -> Iterator[Front]:
+    """Create a bucket in a cloud's emulator, and let this process reach it through a front."""
+    with emulators.running(cloud) as url, Server(("127.0.0.1", 0), Handler) as server:
+        behind(url).make()
+        environment = emulators.environment(cloud)
+        (server.upstream,) = re.findall(r"http://([\d.]+:\d+)", " ".join(environment.values()))
+        server.front = Front(url)
+        thread = Thread(target=server.serve_forever, args=(0.02,))
+        thread.start()
+        try:
+            with pytest.MonkeyPatch.context() as patch:
+                for name, value in environment.items():
+                    patch.setenv(name, value.replace(server.upstream, f"127.0.0.1:{server.server_port}"))
+                yield server.front
+        finally:
+            server.shutdown()
+            thread.join()

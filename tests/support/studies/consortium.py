@@ -1,0 +1,194 @@
+"""A consortium in memory: the production handlers of the parent and of every member, with a clock moved by hand."""
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any
+
+import numpy as np
+
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.aggregator.rounds import Parent
+from fedbucket.aggregator.studies import propose
+from fedbucket.client.checkpoints import pace_of_function
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.rounds import Client
+from fedbucket.client.studies import relay
+from fedbucket.client.studies.approvals import Approval
+from fedbucket.client.studies.copies import copy_proposal
+from fedbucket.client.studies.deciding import record_approval
+from fedbucket.client.studies.member import Member
+from fedbucket.client.studies.private_keys import create_signing_key
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import MemberEntry, Members, list_member_lists, read_members
+from fedbucket.exchange.documents import find
+from fedbucket.exchange.records import Finished
+from fedbucket.exchange.settings import Budget, ClientSettings, FederationSettings, Membership
+from fedbucket.exchange.signatures import verifying_key
+from fedbucket.exchange.stores import Store
+from fedbucket.exchange.triggers.events import ObjectCreated
+from tests.support.federations.arithmetic import FIRST, Learner, model_file
+from tests.support.settings import CLIENTS, PRIVATE, federation_settings
+from tests.support.stores.buckets import Bucket, Clock
+from tests.support.stores.watched import tolerated
+
+NAME, ID, TASK = "grove", "1" * 64, "7" * 64
+DAY, TIME_LIMIT = 86400, 20
+MASKED = {"secure_aggregation": {"colluding": 1}, "strategy": {"name": "fedavg", "weights": "uniform"}}
+
+
+class Consortium:
+    """The buckets of a consortium, and everyone who acts on them.
+
+    Attributes:
+        offline: clients whose functions do not run.
+        tasks: by client, its installed task modules.
+    """
+
+    def __init__(
+        self,
+        clients: Sequence[str] = CLIENTS,
+        budget: float | Budget = 20.0,
+        watch: Callable[[Store], Store] = lambda s: s,
+    ) -> None:
+        self.clock, self.watch = Clock(), watch
+        self.events: list[ObjectCreated] = []
+        self.offline: set[str] = set()
+        if not isinstance(budget, Budget):
+            budget = Budget(unit="client", adjacency="replace-one", epsilon=budget, delta=1e-5)
+        self.budget = budget
+        self.bucket = self._notifying("parent")
+        self.inboxes, self.states, self.approvals, self.masking_keys = {}, {}, {}, {}
+        self.learners, self.tasks, self.entries = {}, {}, []
+        self._random, self._normals = Random(0), np.random.default_rng(0).standard_normal
+        self._firings = 0
+        for client in clients:
+            self.join(client)
+        self.admit()
+
+    def join(self, client: str) -> None:
+        self.inboxes[client] = self._notifying(client)
+        for buckets in (self.states, self.approvals, self.masking_keys):
+            buckets[client] = Bucket(self.clock)
+        self.learners[client], self.tasks[client] = Learner(client), {TASK: "task.py"}
+        self.ledger(client).open(self.budget.unit, self.budget.adjacency, self._random.randbytes(32))
+        key = create_signing_key(self.states[client], NAME, self._random.randbytes)
+        self.entries.append(MemberEntry(id=client, signing_key=verifying_key(key)))
+
+    def admit(self) -> None:
+        members = Members(consortium=NAME, id=ID, members=tuple(self.entries))
+        self.bucket.create(str(keys.Members(NAME, len(list_member_lists(self.bucket, NAME)))), members.to_bytes())
+
+    @property
+    def parent(self) -> Parent:
+        return Parent(self.watch(self.bucket), lambda url: self.watch(self.inboxes[url[5:]]), TIME_LIMIT)
+
+    def member(self, name: str) -> Member:
+        settings = ClientSettings(
+            id=name, data="data", budget=self.budget, consortium=(Membership(name=NAME, id=ID, parent="gs://parent"),)
+        )
+        client = Client(
+            settings=settings,
+            open_parent=lambda _: self.watch(self.bucket),
+            inbox=self.watch(self.inboxes[name]),
+            state=self.watch(self.states[name]),
+            learn=self.learners[name],
+            normals=self._normals,
+            time_limit=TIME_LIMIT,
+            pace=pace_of_function(self.clock, TIME_LIMIT),
+            random_bytes=self._random.randbytes,
+        )
+        masking_keys = self.watch(self.masking_keys[name])
+        return Member(
+            client, self.watch(self.approvals[name]), masking_keys, self.clock, lambda: self.tasks[name], True
+        )
+
+    def settings(self, study: str = "first", **sections: Any) -> FederationSettings:
+        """Return a study of all members, private and with everyone in its quorum, unless `sections` say otherwise."""
+        clients = sections.pop("clients", [entry.id for entry in self.entries])
+        own = {"purpose": "A test", "members_sha256": read_members(self.bucket, NAME).sha256, "task_sha256": TASK}
+        own |= sections.pop("terms", {})  # go over the [study] section
+        sections = {"privacy": PRIVATE, "quorum": len(clients), "study": own} | sections
+        return federation_settings(clients, name=keys.study_name(NAME, study), **sections)
+
+    def start(self, study: str = "first", **sections: Any) -> FederationSettings:
+        settings = self.settings(study, **sections)
+        propose(self.bucket, settings, model_file(settings, 0, FIRST))
+        return settings
+
+    def approval(self, client: str, settings: FederationSettings, **fields: Any) -> Approval:
+        usual = {
+            "federation": settings.name,
+            "client": client,
+            "settings_sha256": settings.sha256,
+            "answer": "ready",
+            "members": read_members(self.bucket, NAME, settings.study.members_sha256),
+            "task_sha256": settings.study.task_sha256,
+            "approver": "tester",
+            "decided_at": int(self.clock()),
+            "expires_at": int(self.clock()) + 60 * DAY,
+        }
+        return Approval(**usual | fields)
+
+    def approve(self, settings: FederationSettings, *clients: str, **fields: Any) -> None:
+        """Let a person at each of these clients decide; at all of the roster if none is named."""
+        for client in clients or settings.roster:
+            member = self.member(client)
+            copy_proposal(member, settings.name)
+            record_approval(member, settings, self.approval(client, settings, **fields))
+
+    def deliver(self, event: ObjectCreated) -> None:
+        if event.bucket == "parent":
+            parent_rounds.handle(self.parent, event)
+        elif event.bucket not in self.offline:
+            relay.handle(self.member(event.bucket), event)
+
+    def deliver_until(self, key: keys.Key | None = None) -> None:
+        """Deliver events in order, until none is left or that of `key` is next."""
+        while self.events and self.events[0].key != str(key):
+            with tolerated():
+                self.deliver(self.events.pop(0))
+        assert key is None or self.events, f"{key} was never created"
+
+    def sweep_clients(self) -> None:
+        for client in sorted({*self.states} - self.offline):
+            with tolerated():
+                relay.sweep(self.member(client))
+
+    def sweep_parent(self) -> None:
+        self._firings += 1
+        with tolerated():
+            parent_rounds.sweep(self.parent, f"timer:{self._firings}")
+
+    def settle(self, after: float = 0) -> None:
+        """Move the clock on, then fire all timers and deliver all events until nothing more is created."""
+        self.clock.advance(after)
+        before = None
+        while before != (before := self._count_objects()):
+            self.sweep_clients()
+            self.deliver_until()
+            self.sweep_parent()
+            self.deliver_until()
+
+    def ledger(self, client: str, dataset: str = "data") -> Ledger:
+        return Ledger(self.states[client], dataset)
+
+    def charged_rounds(self, settings: FederationSettings) -> dict[str, list[int]]:
+        return {
+            client: [charge.round for charge in self.ledger(client).charges(settings.sha256)] for client in self.states
+        }
+
+    def ending(self, settings: FederationSettings) -> tuple[str, int] | None:
+        finished = find(self.bucket, str(keys.Finished(settings.name)), Finished)
+        return finished and (finished.reason, finished.round)
+
+    def assert_clean(self) -> None:
+        """Assert that no masking key and no reservation is left."""
+        for client in self.states:
+            assert list(self.masking_keys[client].list("")) == [], client
+            assert self.ledger(client).chain().reservations == {}, client
+
+    def _count_objects(self) -> int:
+        return sum(len(list(bucket.list(""))) for bucket in (self.bucket, *self.states.values()))
+
+    def _notifying(self, name: str) -> Bucket:
+        return Bucket(self.clock, f"memory://{name}", lambda key: self.events.append(ObjectCreated(name, key, key)))

@@ -1,0 +1,38 @@
+"""A member whose functions read its table from a bucket."""
+
+from pathlib import Path
+
+import pytest
+
+import emulation
+from fedbucket.deployment.client_side import side
+from fedbucket.emulators.stores.buckets import make_bucket
+from fedbucket.exchange import keys
+from fedbucket.exchange.stores import exists, open_store
+from tests.support.studies.named_tables import Network
+
+
+@pytest.fixture
+def network(tmp_path, monkeypatch):
+    """A member with functions, which has approved a study of its table gs://data/births.csv."""
+    monkeypatch.chdir(tmp_path)
+    with emulation.gcs() as variables:
+        for name, value in {**variables, "XDG_STATE_HOME": str(tmp_path)}.items():
+            monkeypatch.setenv(name, value)
+        network = Network()
+        make_bucket("gs://data")
+        open_store("gs://data").create("births.csv", Path("births.csv").read_bytes())
+        network.run("offer client.toml --table births --data gs://data/births.csv --yes")
+        network.edit(f'parent = "{network.url}"', f'parent = "{network.url}"\nrelayed = true')
+        network.start_births()
+        instance().sweep("timer")
+        network.approve("births")
+        yield network
+
+
+def instance(name="copies"):
+    return side({"FEDBUCKET_CLIENT": Path("client.toml").read_text()}, Path.cwd(), Path.cwd() / name)
+
+
+def has_decided(network):
+    return exists(network.bucket, str(keys.Decision("one.births", "hill")))

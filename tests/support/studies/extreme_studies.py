@@ -1,0 +1,87 @@
+"""Hypothesis strategies for extreme studies and rows."""
+
+import csv
+
+from hypothesis import strategies as st
+
+from fedbucket.exchange.settings.models import MODELS
+from fedbucket.learners.kinds import KINDS, kind_named
+from fedbucket.learners.sums.kind import SumKind
+from tests.support.data.tables import NUMERIC, PRIVACY, schema
+
+PRIVATE_SUM_MODELS = [name for name in KINDS if issubclass(kind_named(name), SumKind) and MODELS[name].has_privacy]
+PRIVATE_SUM_MODELS.remove("encoder")  # its rows are images or texts: see tests/learners/encoder
+WARD = {"kind": "category", "levels": ["a", "b", "rare"]}
+HEADER = ["age", "days", "seen", "ward", "id", "y"]
+ORDINARY = [[30 + n, 1 + n % 9, f"2024-01-{13 + n % 9}", "ab"[n % 2], f"p{n // 2}", n % 3 % 2] for n in range(30)]
+magnitudes = st.sampled_from([1.0, 50.0, 1e-30, 1e-9, 1e9, 1e30])
+numbers = st.one_of(st.just(0.0), magnitudes, magnitudes.map(lambda value: -value))
+cells = st.sampled_from(["", "0", "-1", "97", "5e-324", "1e-300", "1e308", "-1e308", "inf", "nan", "x"])
+extra_rows = st.tuples(
+    cells,
+    cells,
+    st.sampled_from(["", "0001-01-01", "9999-12-31", "2024-01-20", "x"]),
+    st.sampled_from(["", "a", "rare", "x"]),
+    st.sampled_from(["", "p0", "new"]),
+    st.sampled_from(["0", "1", "", "x", "-1", "1e308"]),
+)
+ranges = st.lists(numbers, min_size=2, max_size=2, unique=True).map(sorted)
+numerics = st.builds(
+    lambda *parts: NUMERIC | {name: value for part in parts for name, value in part.items()},
+    st.just({}) | st.fixed_dictionaries({"range": ranges}),
+    st.just({}) | st.fixed_dictionaries({"centre": numbers, "scale": magnitudes}),
+    st.just({}) | st.fixed_dictionaries({"missing": numbers | st.just("column")}),
+)
+criteria = st.sampled_from([{}, {"age": {"at_least": 97.0, "at_most": 97.0}}, {"ward": {"one_of": ["rare"]}}])
+
+
+@st.composite
+def validations(draw, is_numeric):
+    slopes = st.sampled_from([0.0, 0.01, -1e12, 1e12])
+    score = {
+        "link": "log" if is_numeric else "logit",
+        "coefficients": {"age": draw(slopes), "ward": {"a": draw(slopes)}},
+    }
+    section = draw(st.sampled_from([{"column": "age"}, {"score": score}])) | {
+        "by": draw(st.sampled_from([None, "ward"]))
+    }
+    horizon = None if is_numeric else draw(st.sampled_from([None, 1e-9, 5.0, 1e12]))
+    return section | ({"time": "days", "horizon": horizon} if horizon else {})
+
+
+@st.composite
+def studies(draw, model):
+    """Return the content of a private study, from the edges of what a parent may choose."""
+    family = draw(st.sampled_from(["binomial", "gaussian", "poisson"]))
+    is_numeric = family != "binomial" and "regression" in MODELS[model].tasks
+    date = {"kind": "date", "format": draw(st.sampled_from([None, "%Y-%m-%d"]))}
+    inputs = {"age": draw(numerics), "days": draw(numerics), "seen": date, "ward": WARD}
+    table = schema(
+        inputs, 0 if is_numeric else 2, model=model, method=draw(st.sampled_from([2, 1])), include=draw(criteria)
+    )
+    if is_numeric:
+        table["columns"]["y"] = NUMERIC | {"range": draw(ranges)}
+    regression = {"version": draw(st.sampled_from([3, 2, 1])), "ridge": draw(st.just(0.0) | magnitudes)}
+    if regression["version"] > 1 and draw(st.booleans()):
+        regression |= {"inputs": ["log(age)", "ward"], "interactions": [["log(age)", "ward"]]}
+    grid = draw(st.lists(magnitudes, min_size=1, max_size=3, unique=True).map(sorted))
+    sections = {
+        "glm": regression | {"family": family} | ({"exposure": "days"} if family == "poisson" else {}),
+        "survival": regression | {"time": "days", "event": "1", "grid": grid, "group": "ward"},
+    }
+    if MODELS[model].is_report and (model != "statistics" or table["method"] == 2):
+        table |= {"method": 2, "per_site": draw(st.booleans())}
+        sections["validation"] = draw(validations(is_numeric))
+    table |= {model: sections[model]} if model in sections else {}
+    table |= {"baseline": {"by": "ward"}} if model == "statistics" and draw(st.booleans()) else {}
+    unit = draw(st.sampled_from(["example", "person"]))
+    table |= {"person": "id"} if unit == "person" else {}
+    table["holdout"] = draw(st.sampled_from(["secret", "inputs"]))
+    privacy = PRIVACY | {"unit": unit, "epsilon": draw(st.sampled_from([4.0, 0.01, 1000.0]))}
+    return {"table": table, "privacy": privacy, "rounds": 1 if MODELS[model].is_report else 8}
+
+
+def write_rows(path, rows, header=HEADER):
+    with path.open("w", newline="") as file:
+        csv.writer(file).writerows([header, *rows])
+    return path

@@ -1,0 +1,127 @@
+"""A consortium whose member offers two tables."""
+
+import json
+import random
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.commands import main
+from fedbucket.deployment.client_side import deployed, member_of
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import read_members
+from fedbucket.exchange.settings import read_client
+from fedbucket.exchange.stores import open_store
+
+SCHEMA = """name = "draft"
+rounds = 1
+round = {{ quorum = 1, deadline = "1h" }}
+privacy = {privacy}
+client = [{{ id = "pilot", examples = 100 }}]
+[table]
+version = 2
+task = "classification"
+model = "additive"
+target = "{target}"
+{person}
+columns.{target} = {{ kind = "category", levels = ["no", "yes"] }}
+columns.smoker = {{ kind = "category", levels = ["no", "yes"] }}
+"""
+PRIVATE = '{{ mechanism = "ornstein-uhlenbeck", unit = "{}", epsilon = 4.0, delta = 1e-5, clip_norm = 1.0 }}'
+COUNT = "--statistics --counts"
+
+
+def write_table(path, rows, target="sick", person="patient_id", per_person=1):
+    draw = random.Random(rows)
+    lines = [f"{row // per_person},{draw.choice(['no', 'yes'])},{draw.choice(['no', 'yes'])}" for row in range(rows)]
+    Path(path).write_text("\n".join([f"{person},smoker,{target}", *lines]) + "\n")
+
+
+class Network:
+    """An office and the hospital "hill", with 600 admissions and 130 births, in one folder."""
+
+    def __init__(self, unit="example"):
+        self.unit, self.url = unit, (Path.cwd() / "bucket").as_uri()
+        self.bucket = open_store(self.url)
+        write_table("first.csv", 600)
+        write_table("births.csv", 130, "ventilated", "mother_id", per_person=2)
+        self.invite("one")
+        self.run("join one.invitation.json --id hill --data first.csv --budget 20")
+        self.run(f"admit hill.card.json --parent {self.url}")
+
+    def run(self, line, status=0, **options):
+        done = CliRunner().invoke(main, line.split(), catch_exceptions=False, **options)
+        assert done.exit_code == status, done.output
+        return " ".join(done.output.split())
+
+    def draft(self, target="sick", person=None, unit=None):
+        unit = unit or self.unit
+        privacy = '{ mechanism = "none" }' if unit == "none" else PRIVATE.format(unit)
+        person = person or ("patient_id" if unit == "person" else None)
+        line = f'person = "{person}"' if person else ""
+        Path("draft.toml").write_text(SCHEMA.format(privacy=privacy, target=target, person=line))
+        return "draft.toml"
+
+    def invite(self, name, **draft):
+        self.run(f"invite {self.draft(**draft)} --parent {self.url} --name {name} --yes")
+
+    def offer(self, options="", status=0):
+        return self.run(f"offer client.toml --table births --data births.csv --yes {options}", status)
+
+    def start(self, name, options=COUNT, status=0, consortium="one", **draft):
+        words = f"--parent {self.url} --consortium {consortium} --yes --purpose trial --name {name} {options}"
+        return self.run(f"start {self.draft(**draft)} {words}", status)
+
+    def start_births(self, name="births", options=COUNT, **draft):
+        return self.start(name, f"--table births {options}", target="ventilated", **draft)
+
+    def approve(self, name, options="", status=0, consortium="one"):
+        fingerprint = read_members(self.bucket, consortium).fingerprint
+        return self.run(f"approve client.toml --study {name} --yes --fingerprint {fingerprint} {options}", status)
+
+    def review(self, name):
+        return json.loads(CliRunner().invoke(main, f"approve client.toml --study {name} --show --json".split()).stdout)
+
+    def member(self):
+        folder = Path.cwd()
+        client = deployed(read_client(folder / "client.toml"), folder, folder / "cache", "test", is_function=False)
+        return member_of(client, folder, "test")
+
+    def sweep_parent(self):
+        parent_rounds.sweep(parent_rounds.Parent(self.bucket, open_store, 540), random.randbytes(4).hex())
+
+    def step(self, times=1):
+        for _ in range(times):
+            self.sweep_parent()
+            CliRunner().invoke(main, ["client", "run", "client.toml", "--once"], catch_exceptions=False)
+
+    def count(self, name, consortium="one"):
+        """Finish a study of counts, and return its noised result."""
+        self.step(3)
+        self.run(f"statistics --parent {self.url} --study {consortium}.{name} --out {name}")
+        return float(Path(name, "eligible.csv").read_text().splitlines()[1].split(",")[1])
+
+    def uploads(self, name):
+        return [info.key for info in self.bucket.list(keys.updates(f"one.{name}", "hill")) if "study." not in info.key]
+
+    def charged(self, dataset="data"):
+        return {charge.federation for charge in Ledger(self.member().state, dataset).chain().charges.values()}
+
+    def reserved(self, dataset="data"):
+        return {each.federation for each in Ledger(self.member().state, dataset).chain().reservations.values()}
+
+    def edit(self, old, new):
+        text = Path("client.toml").read_text()
+        assert old in text
+        Path("client.toml").write_text(text.replace(old, new))
+
+    def extract(self, where):
+        with closing(sqlite3.connect("site.db")) as database, database:
+            database.execute("CREATE TABLE IF NOT EXISTS t (n, smoker, ventilated)")
+            database.executemany("INSERT INTO t VALUES (?, 'no', 'yes')", [(n,) for n in range(100)])
+        Path("cohort.sql").write_text(f"SELECT smoker, ventilated FROM t WHERE {where}")
+        self.run("extract cohort.sql", env={"FEDBUCKET_DATABASE_URL": "sqlite:///site.db"})

@@ -1,0 +1,17 @@
+"""A member that goes offline at a given step of a study."""
+
+from fedbucket.exchange import keys
+from tests.support.studies.consortium import MASKED, Consortium
+
+
+def go_offline_at(key, **sections):
+    consortium = Consortium()
+    settings = consortium.start(**MASKED, **sections)
+    consortium.approve(settings)
+    consortium.sweep_clients()
+    consortium.deliver_until(key)
+    consortium.offline.add("cedar")
+    return consortium, settings
+
+
+STEPS = {"upload": keys.Model("grove.first", 1), "unmasking": keys.UnmaskTicket("grove.first", 1)}

@@ -1,0 +1,1 @@
+"""Driving the command line, the console and a browser."""

@@ -1,0 +1,45 @@
+"""Run the command line on a small new federation."""
+
+import subprocess
+import sys
+from contextlib import chdir
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+from tests.support.patience import PATIENCE
+
+ROUNDS = 4
+
+
+def fedbucket(*arguments: object, cwd: Path, status: int = 0) -> subprocess.CompletedProcess[str]:
+    """Run the command line in `cwd` and check its exit status. Only `run`, which starts workers, gets a process."""
+    command = [sys.executable, "-m", "fedbucket", *map(str, arguments)]
+    if arguments[0] == "run":
+        done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    else:
+        with chdir(cwd):
+            result = CliRunner().invoke(main, command[3:], prog_name="fedbucket", catch_exceptions=False)
+        done = subprocess.CompletedProcess(command, result.exit_code, result.stdout, result.stderr)
+    assert done.returncode == status, f"status {done.returncode}\n{done.stdout}\n{done.stderr}"
+    assert "Traceback" not in done.stderr, done.stderr
+    return done
+
+
+def new_federation(folder: Path, **changes: str) -> Path:
+    """Write a federation with few rounds and without baselines; `changes` are texts to replace in federation.toml."""
+    fedbucket("new", "clinic", cwd=folder)
+    path = folder / "clinic" / "federation.toml"
+    text = path.read_text().replace("rounds = 20", f"rounds = {ROUNDS}")
+    for old, new in changes.items():
+        assert old in text
+        text = text.replace(old, new)
+    path.write_text(text)
+    local = folder / "clinic" / "local.toml"
+    local.write_text(local.read_text() + "baselines = false\n")
+    return path
+
+
+def model_of(run: Path) -> bytes:
+    return (run / "model.safetensors").read_bytes()

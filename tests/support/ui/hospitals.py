@@ -1,0 +1,90 @@
+"""Hospitals with small admission tables, which have joined a consortium that has no study yet."""
+
+import os
+
+import numpy as np
+
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.client.studies import relay
+from fedbucket.deployment.client_side import deployed, member_of
+from fedbucket.exchange import keys
+from fedbucket.exchange.settings import read_client
+from fedbucket.exchange.stores import exists, open_store
+from tests.support.studies.parties import Parties
+
+DRAFT = """name = "admissions"
+rounds = 2
+[round]
+quorum = 2
+deadline = "2h"
+[privacy]
+mechanism = "ornstein-uhlenbeck"
+unit = "example"
+epsilon = 4.0
+delta = 1e-5
+clip_norm = 1.0
+[table]
+version = 2
+holdout = "secret"
+task = "classification"
+target = "readmitted"
+model = "additive"
+noun = "patient"
+[table.columns]
+age = { kind = "numeric", range = [18, 100], centre = 70, scale = 12, label = "Age", unit = "years" }
+died = { kind = "category", levels = ["no", "yes"] }
+kidney_disease = { kind = "category", levels = ["no", "yes"], label = "Kidney disease" }
+months = { kind = "numeric", range = [0, 48] }
+readmitted = { kind = "category", levels = ["no", "yes"] }
+[[client]]
+id = "pilot"
+examples = 77
+[[client]]
+id = "pilot-2"
+examples = 77
+"""
+AGE, DIED, KIDNEY, MONTHS, READMITTED = "01234"  # their places in a form
+
+
+def write_admissions(path, seed, rows):
+    random = np.random.default_rng(seed)
+    age, kidney = random.normal(70, 12, rows).clip(18, 100), random.random(rows) < 0.3
+    readmitted = random.random(rows) < 1 / (1 + np.exp(1.8 - 0.04 * (age - 70) - 0.9 * kidney))
+    months = random.exponential(np.where(kidney, 40, 80))
+    word = np.array(["no", "yes"])
+    flags = (word[each.astype(int)] for each in (months < 48, kidney, readmitted))
+    cells = zip(age.round(), months.clip(0, 48).round(1), *flags, strict=True)
+    path.parent.mkdir()
+    lines = ["age,months,died,kidney_disease,readmitted", *(",".join(map(str, row)) for row in cells)]
+    path.write_text("\n".join(lines))
+
+
+class Hospitals(Parties):
+    def __init__(self, root, clients, rows):
+        super().__init__(root)
+        self.clients = clients
+        (root / "parent/federation.toml").write_text(DRAFT)
+        self.parent("invite federation.toml --name cardio --coordinator 'Cardiology network office'")
+        for seed, client in enumerate(clients):
+            write_admissions(root / client / "rows.csv", seed, rows)
+        self.admit(*clients)
+
+    def file(self, client):
+        return self.root / client / "client.toml"
+
+    def finish(self, study):
+        """Do what the running parent and clients do, until a study has ended."""
+        members = [self._open(client) for client in self.clients]
+        for _ in range(200):
+            is_finished = exists(self.store, str(keys.Finished(study)))
+            parent_rounds.sweep(parent_rounds.Parent(self.store, open_store, 540), os.urandom(4).hex())
+            for member in members:
+                relay.sweep(member)
+            if is_finished:
+                return
+        raise AssertionError(f"{study} does not finish")
+
+    def _open(self, client):
+        folder = self.root / client
+        own = deployed(read_client(self.file(client)), folder, folder / "cache", "test", is_function=False)
+        return member_of(own, folder, "test")

@@ -1,0 +1,48 @@
+"""Tables of loans, and a fixture that runs commands on them."""
+
+import random
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+import torch
+from click.testing import CliRunner
+
+from fedbucket.commands import main
+from fedbucket.local.simulator import Simulator
+
+Said = Callable[..., str]
+HEADER = "patient_id,months,purpose,since,comment,outcome"
+
+
+@pytest.fixture
+def said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Said]:
+    """Runs a command in an empty folder, and returns what it says."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
+    monkeypatch.setattr("fedbucket.local.statistics.Pool", Simulator)
+    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+
+    def run(*arguments: object, status: int = 0) -> str:
+        done = CliRunner().invoke(main, [str(argument) for argument in arguments])
+        assert done.exit_code == status, f"status {done.exit_code}\n{done.output}\n{done.exception!r}"
+        return done.stdout if status == 0 else done.output
+
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield run
+    torch.set_num_threads(threads)
+
+
+def write(name: str, rows: int, seed: int = 0) -> Path:
+    """Write a table of loans: the longer, and for a house, the worse."""
+    draw = random.Random(seed)
+    lines = [HEADER]
+    for row in range(rows):
+        months, purpose = draw.randint(2, 70), draw.choice(["car", "house", "school"])
+        bad = months + 30 * (purpose == "house") + draw.gauss(0, 15) > 50
+        since = f"{draw.randint(1, 28):02}.{draw.randint(1, 12):02}.{draw.randint(2001, 2019)}"
+        lines.append(f"{100 + row // 2},{months},{purpose},{since},remark {row} here,{'bad' if bad else 'good'}")
+    path = Path(f"{name}.csv")
+    path.write_text("\n".join(lines) + "\n")
+    return path

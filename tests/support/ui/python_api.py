@@ -1,0 +1,14 @@
+"""A new federation for the tests of the Python API."""
+
+import runpy
+from collections.abc import Callable
+from typing import Any
+
+from tests.support.reports.recorded_runs import said
+
+
+def new_federation() -> dict[str, Callable[..., Any]]:
+    """Write clinic/, and return the functions of its task."""
+    said("new", "clinic")
+    task = runpy.run_path("clinic/task.py")
+    return {"model": task["model"], "data": task["data"]}

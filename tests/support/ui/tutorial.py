@@ -1,0 +1,81 @@
+"""Follow the first tutorial: save its scripts, type its commands, and compare the output that it shows."""
+
+import re
+import shlex
+import subprocess
+from contextlib import ExitStack
+
+from tests.support.checkout import ROOT
+from tests.support.patience import PATIENCE
+from tests.support.servers.emulating import Emulating
+
+IN_AZURE = {
+    "Google Cloud, under functions-framework": "Azure, under the Azure Functions runtime",
+    "gs://": "az://emulator/",
+    "STORAGE_EMULATOR_HOST=http://127.0.0.1:27272": "AZURE_STORAGE_CONNECTION_STRING=…",
+    "fedbucket emulate": "fedbucket emulate --cloud azure",
+}
+
+
+def shorten_studies(page):
+    """Return the page with two rounds in place of twenty, in its commands and its output."""
+    edit = "sed -i.bak 's/^rounds = 20/rounds = 2/' demo/federation.toml"
+    page = re.sub(r"(rounds=|round \d/|model )20\b", r"\g<1>2", page)
+    page = page.replace("20 rounds,", "2 rounds,").replace("20 rounds", "… rounds")  # a sentence may spell it out
+    return page.replace("$ fedbucket new demo\n", f"$ fedbucket new demo\n$ {edit}\n")
+
+
+def list_missing(shown, output):
+    """Return the shown lines that the output lacks. Ports and the order of racing clients vary."""
+
+    def normalise(text):
+        return re.sub(r"upload of \S+|127\.0\.0\.1:\d+", "*", text.replace("\N{NO-BREAK SPACE}", " "))
+
+    patterns = {line: ".*".join(map(re.escape, normalise(line).split("…"))) for line in shown}
+    return [line for line, pattern in patterns.items() if not re.search(pattern, normalise(output))]
+
+
+class Reader(ExitStack):
+    """`text` blocks continue the output of the running emulator, and `^C` stops it."""
+
+    def __init__(self, folder, environment, cloud):
+        super().__init__()
+        self.folder, self.environment, self.cloud, self.sourced = folder, environment, cloud, ":"
+        self.output = ""
+
+    def follow(self, is_short):
+        page = (ROOT / "docs/tutorial/the-loop-by-hand.md").read_text()
+        if is_short:
+            page = shorten_studies(page)
+        for old, new in IN_AZURE.items() if self.cloud == "azure" else ():
+            page = page.replace(old, new)
+        for language, content in re.findall(r"^```(\w+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
+            if language == "python" and (self.cloud == "azure" or "for Azure" not in content):
+                (self.folder / re.match(r"# (\w+\.py)", content)[1]).write_text(content)
+            elif language == "text":
+                self.watch(content.splitlines())
+            elif language == "console":
+                for step in re.split(r"(?m)^\$ ", content)[1:]:
+                    self.type(*step.splitlines())
+
+    def watch(self, shown):
+        lines = [line for line in shown if line != "^C"]
+        self.emulator.wait_until(lambda output: not list_missing(lines, output))
+        if "^C" in shown:
+            assert self.emulator.stop() == 0
+
+    def type(self, command, *shown):
+        if command.startswith(". "):
+            self.sourced = command
+        elif command.startswith("fedbucket emulate") and "--until-finished" not in command:
+            self.emulator = self.enter_context(Emulating(shlex.split(command), self.folder, self.environment))
+            self.watch(shown)
+        else:
+            script = ["bash", "-ec", f"exec 2>&1; {self.sourced}; {command}"]
+            done = subprocess.run(
+                script, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=PATIENCE
+            )
+            self.output += done.stdout
+            assert done.returncode == 0, f"{command}\n{done.stdout}"
+            assert "Traceback" not in done.stdout, done.stdout
+            assert list_missing(shown, done.stdout) == [], f"{list_missing(shown, done.stdout)} not in\n{done.stdout}"

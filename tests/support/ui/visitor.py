@@ -1,0 +1,56 @@
+"""A person at a console that runs in this process."""
+
+import html
+import re
+import secrets
+
+from fedbucket.console.app import create_app
+from fedbucket.console.guard import Guard
+from tests.support.studies.member_folders import TABLE
+
+STUDY = "grove.first"
+COUNT = {name: value for name, value in TABLE.items() if name != "holdout"} | {"model": "counts", "method": 2}
+ORIGIN = {"Origin": "http://localhost"}
+
+
+def text(response):
+    return " ".join(html.unescape(re.sub(r"<[^>]+>", " ", response.text)).split())
+
+
+def list_files(root):
+    return {path: path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+class Visitor:
+    def __init__(self, source, origin=None):
+        self.guard = Guard(secrets.token_urlsafe, origin)
+        self.app = create_app(str(source), self.guard)
+        self.browser = self.app.test_client()
+        self.browser.get(f"/?secret={self.guard.secret}")
+
+    def address(self, page, study=STUDY):
+        return f"{self.guard.prefix}/studies/{study}/{page}".removesuffix("/")
+
+    def overview(self):
+        return self.browser.get(f"{self.guard.prefix}/")
+
+    def get(self, page="", study=STUDY):
+        return self.browser.get(self.address(page, study))
+
+    def post(self, page, study=STUDY, **fields):
+        return self.browser.post(
+            self.address(page, study), data={"csrf": self.guard.csrf_token} | fields, headers=ORIGIN
+        )
+
+
+def approval_form(folders, settings):
+    return {"digest": settings.sha256, "fingerprint": folders.fingerprint, "decider": "Dr Ash", "days": "30"}
+
+
+def finish(folders, **sections):
+    settings = folders.start(**sections)
+    for entry in folders.entries:
+        assert folders.approve(entry.id).exit_code == 0
+    folders.sweep("birch")
+    folders.step(settings.total_rounds + 2)
+    return settings

@@ -1,0 +1,165 @@
+"""Blocks hold the rows that `read_split` gives, in bounded parts, and are deleted when nobody uses them."""
+
+import errno
+import gzip
+import shutil
+import signal
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fedbucket.exchange.errors import BlockLost, LimitExceeded, ScratchError, TaskError
+from fedbucket.exchange.settings import FileFormat
+from fedbucket.tables import limits
+from fedbucket.tables.blocks import partitions
+from fedbucket.tables.blocks.scratch import Lease, delete_abandoned
+from fedbucket.tables.blocks.table import BlockRows, MemoryRows, open_rows
+from fedbucket.tables.columns import read_split
+from fedbucket.tables.sources import Source
+from tests.support.data.blocks import BLOCK_ROWS, use_tiny_blocks, visits, write_parts
+from tests.support.data.tables import NUMERIC, table_of
+
+KEY = b"k" * 32
+INPUTS = {"age": NUMERIC, "ward": {"kind": "category", "levels": ["a", "b"]}}
+TABLE = table_of(INPUTS, holdout="secret")
+OLDER = {"include": {"age": {"at_least": 55}}}
+
+
+@pytest.fixture(autouse=True)
+def root(monkeypatch, tmp_path):
+    return use_tiny_blocks(monkeypatch, tmp_path)
+
+
+@pytest.fixture
+def source(tmp_path):
+    return write_parts(tmp_path / "site", visits())
+
+
+def sort_rows(parts):
+    frames = [
+        pd.DataFrame({**rows.values, "weight": rows.weights, "set": index, "own": rows.own_persons})
+        for part in parts
+        for index, rows in enumerate(part)
+    ]
+    return pd.concat(frames).sort_values(list(frames[0]), ignore_index=True)
+
+
+def assert_same_rows(source, table, **options):
+    expected = read_split(source, table, holdout_key=KEY, **options)
+    with open_rows(source, table, holdout_key=KEY, **options) as rows:
+        assert isinstance(rows, BlockRows)
+        assert rows.counts == MemoryRows(expected).counts
+        parts = list(rows.parts())
+    pd.testing.assert_frame_equal(sort_rows(parts), sort_rows([expected]))
+    assert np.sum([part.left_out for part in parts], axis=0).tolist() == list(expected.left_out)
+    return parts
+
+
+@pytest.mark.parametrize("holdout", ["secret", "inputs", "divided"])
+@pytest.mark.parametrize(
+    ("person", "options"), [(None, {}), (None, {"own_person": "id"}), ("id", {}), ("id", {"per_person": True})]
+)
+def test_blocks_have_the_rows_sets_weights_and_counts_of_the_table(source, holdout, person, options):
+    assert len(assert_same_rows(source, table_of(INPUTS, holdout=holdout, person=person, **OLDER), **options)) > 3
+
+
+def test_a_compressed_file_is_read_as_declared_and_its_malformed_lines_are_counted(tmp_path):
+    text = visits().eval("age = age + 0.5").rename(columns={"age": "Alter"}).to_csv(sep=";", decimal=",", index=False)
+    (tmp_path / "site.csv.gz").write_bytes(gzip.compress(f"{text}1;2\n".encode()))
+    declared = FileFormat.model_validate(
+        {"decimal": ",", "skip_malformed": True, "columns": {"age": {"name": "Alter"}}}
+    )
+    assert assert_same_rows(Source.of(tmp_path / "site.csv.gz", declared), TABLE)[0].left_out.malformed == 1
+
+
+@pytest.mark.parametrize("options", [{}, {"own_person": "id"}])
+def test_identical_rows_give_blocks_of_the_usual_size(tmp_path, options):
+    (tmp_path / "same.csv").write_text("age,ward,y,id\n" + "50,a,1,\n" * 3000)
+    parts = assert_same_rows(tmp_path / "same.csv", TABLE, **options)
+    assert max(len(part.training) + len(part.held_out) for part in parts) <= BLOCK_ROWS
+
+
+def test_a_table_without_a_used_row_has_one_empty_block(source):
+    assert len(assert_same_rows(source, table_of(INPUTS, include={"age": {"at_least": 500}}))) == 1
+
+
+def test_a_sample_has_whole_persons(source):
+    with open_rows(source, table_of(INPUTS, person="id"), per_person=True) as rows:
+        sample = rows.sample().training
+    assert len(sample) / rows.counts.training == pytest.approx(rows.sampled_share, abs=0.08)
+    assert rows.sampled_share < 0.6
+    np.testing.assert_allclose(np.bincount(sample.persons, sample.weights)[sample.persons], 1)
+
+
+def test_blocks_are_private_shared_and_deleted_by_their_last_user(source, root):
+    with open_rows(source, TABLE) as first:
+        files = set(root.rglob("*"))
+        with open_rows(source, TABLE):
+            assert set(root.rglob("*")) == files
+        assert first.is_intact()
+        assert {path.stat().st_mode & 0o077 for path in (root, *files)} == {0}
+    assert list(root.iterdir()) == []
+
+
+def test_a_folder_that_others_can_read_is_refused(source, root):
+    root.mkdir(parents=True)
+    root.chmod(0o755)
+    with pytest.raises(ScratchError, match="mode 700"):
+        open_rows(source, TABLE)
+
+
+@pytest.mark.lengthy
+def test_the_folder_of_a_killed_process_is_deleted_and_one_that_was_left_in_order_is_kept(root):
+    kept = Lease(root, "kept")
+    kept.keep()
+    (kept.path / "rows").touch()
+    kept.release()
+    script = (
+        "import os, pathlib, sys; from fedbucket.tables.blocks.scratch import Lease\n"
+        "lease = Lease(pathlib.Path(sys.argv[1]), 'killed'); lease.keep(); (lease.path / 'rows').touch()\n"
+        "os.kill(os.getpid(), 9)"
+    )
+    assert subprocess.run([sys.executable, "-c", script, root], check=False).returncode == -signal.SIGKILL
+    assert (root / "killed" / "rows").exists()
+    delete_abandoned(root)
+    assert list(root.iterdir()) == [kept.path]
+
+
+@pytest.mark.parametrize("damage", [lambda path: path.unlink(), lambda path: path.write_bytes(path.read_bytes()[::-1])])
+def test_a_lost_or_damaged_block_is_an_error_and_is_rebuilt(source, root, damage):
+    with open_rows(source, TABLE, holdout_key=KEY) as rows:
+        damage(max(root.rglob("*.block")))
+        with pytest.raises(BlockLost):
+            list(rows.parts())
+        assert_same_rows(source, TABLE)
+
+
+def test_a_disk_that_fills_up_is_named_and_left_as_it_was(source, root, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(partitions, "write_block", fail)
+    with pytest.raises(ScratchError, match="the disk is full"):
+        open_rows(source, TABLE)
+    assert list(root.iterdir()) == []
+
+
+@pytest.mark.parametrize("youngest", [0, 500])
+def test_the_limits_on_rows_and_space_do_not_depend_on_the_criteria(source, monkeypatch, youngest):
+    table = table_of(INPUTS, include={"age": {"at_least": youngest}})
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100_000))
+    with pytest.raises(ScratchError, match="disk space"):
+        open_rows(source, table)
+    monkeypatch.setattr(limits, "MAX_ROWS", 1199)
+    with pytest.raises(LimitExceeded, match="at most 1,199 rows"):
+        open_rows(source, table)
+
+
+def test_a_table_that_changes_while_it_is_read_gives_no_blocks(source, monkeypatch):
+    monkeypatch.setattr(partitions.Partitioner, "add", lambda *_: visits().to_parquet(source / "late.parquet"))
+    with pytest.raises(TaskError, match="changed while it was read"):
+        open_rows(source, TABLE)

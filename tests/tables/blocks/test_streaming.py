@@ -1,0 +1,117 @@
+"""Counts of a table beyond memory equal those of the same table in memory."""
+
+import errno
+from collections import Counter
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fedbucket.exchange.errors import ScratchError
+from fedbucket.exchange.settings import Table, validate
+from fedbucket.tables import limits, spill
+from fedbucket.tables.checking import check
+from fedbucket.tables.persons import count_persons, count_sites_per_person
+from fedbucket.tables.proposal import propose
+from fedbucket.tables.repeats import Repeat, find_repeats
+from fedbucket.tables.sites import Sites
+from fedbucket.tables.sources import Source
+from fedbucket.tables.survey import take_survey
+from fedbucket.tables.tally import Tally, find_quantiles, find_ranked
+from tests.support.data.blocks import visits, write_parts
+from tests.support.data.streaming import use_tiny_limits
+
+COLUMNS = {
+    "y": {"kind": "category", "levels": ["0", "1"]},
+    "age": {"kind": "numeric", "unit": "years"},
+    "ward": {"kind": "category", "levels": ["a", "b"]},
+}
+
+
+@pytest.fixture
+def scratch(monkeypatch, tmp_path):
+    return use_tiny_limits(monkeypatch, tmp_path)
+
+
+@pytest.mark.parametrize("distinct", [1, 30, 10**6])
+@pytest.mark.parametrize("arrange", [np.sort, np.array])
+def test_a_tally_on_disk_is_exact_and_has_no_named_file(scratch, distinct, arrange):
+    values, tally = arrange(np.random.default_rng(0).integers(distinct, size=2000)), Tally()
+    for part in np.array_split(values, 37):
+        tally.add(part)
+    assert [pair for part in tally for pair in zip(*part, strict=True)] == sorted(Counter(values).items())
+    assert find_ranked(tally, np.arange(2000)).tolist() == sorted(values)
+    assert max(len(part) for part, _ in tally) < 300
+    assert not list(scratch.iterdir())
+
+
+def test_a_full_disk_is_explained(scratch, monkeypatch):
+    def refuse(**_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(spill, "TemporaryFile", refuse)
+    tally = Tally()
+    tally.add(np.arange(100))
+    with pytest.raises(ScratchError, match="disk is full"):
+        tally.add(np.arange(100))
+
+
+def test_quantiles_of_counts_are_those_of_the_repeated_values():
+    values, counts, shares = [5.0, -1.0, 2.0], [1, 3, 2], [0, 0.25, 0.5, 0.95, 1]
+    assert find_quantiles(values, counts, shares) == pytest.approx(np.quantile(np.repeat(values, counts), shares))
+
+
+@pytest.mark.parametrize(
+    "changes", [{}, {"person": "id"}, {"holdout": "divided"}, {"include": {"age": {"at_least": 60}}}], ids=str
+)
+def test_check_counts_every_row(monkeypatch, tmp_path, changes):
+    content = {"version": 2, "model": "additive", "task": "classification", "target": "y", "holdout": "secret"}
+    table = validate(Table, content | {"columns": COLUMNS} | changes, "table")
+    source = write_parts(tmp_path / "parts", visits())
+    expected = check(source, table, holdout_key=b"key")
+    use_tiny_limits(monkeypatch, tmp_path)
+    assert check(source, table, holdout_key=b"key") == expected
+
+
+def test_persons_are_counted_across_blocks(scratch, tmp_path):
+    frame = visits()
+    source, rows = write_parts(tmp_path / "parts", frame), frame.id[frame.id != ""].str.lower().value_counts()
+    persons = count_persons([source], "id")
+    assert (persons.count, persons.rows, persons.most_rows) == (len(rows), rows.sum(), rows.max())
+    assert count_sites_per_person(sorted(source.iterdir()), "id") == 3
+
+
+def test_an_identifier_that_repeats_only_at_the_end_is_found(scratch, tmp_path):
+    frame = pd.DataFrame({"household_id": [*range(4000), 7, 7], "patient": [*range(4000), 7, 4001]})
+    frame.to_csv(tmp_path / "a.csv", index=False)
+    assert find_repeats(tmp_path / "a.csv", None) == [Repeat("household_id", 3), Repeat("patient", 2)]
+    assert find_repeats(tmp_path / "a.csv", "patient") == [Repeat("household_id", 2)]
+
+
+def test_the_survey_of_a_sorted_table_is_even_and_keeps_rare_values(scratch, tmp_path):
+    frame = pd.DataFrame({"day": np.arange(20_000) // 3, "ward": ["a"] * 19_999 + ["z"]})
+    frame.loc[15_000, "day"] = np.nan
+    frame.to_csv(tmp_path / "a.csv", index=False)
+    survey = take_survey(Source(tmp_path / "a.csv"), ["day", "ward"])
+    days = [float(text) for text in survey.present("day").elements()]
+    assert len(survey.values["day"]) <= 1001
+    assert np.quantile(days, [0.1, 0.5, 0.9]) == pytest.approx([667, 3333, 6000], abs=400)
+    assert survey.values["day"][""] == 1
+    assert survey.values["ward"] == {"a": 19_999, "z": 1}
+
+
+def test_whole_amounts_are_told_from_row_numbers(scratch, tmp_path):
+    random, rows = np.random.default_rng(0), np.arange(20_000)
+    frame = pd.DataFrame({"line": 3 * rows, "income": random.integers(10**6, size=len(rows)), "y": rows % 2})
+    frame.to_csv(tmp_path / "a.csv", index=False)
+    assert list(propose([tmp_path / "a.csv"]).ignored) == ["line"]
+
+
+def test_files_that_are_large_only_together_share_one_sample(scratch, monkeypatch, tmp_path):
+    monkeypatch.setattr(limits, "LARGE_VALUES", 8 * 3000)
+    files = [tmp_path / f"{site}.csv" for site in range(3)]
+    for file in files:
+        pd.DataFrame({"x": np.arange(2000) / 4, "code": np.arange(2000) % 500}).to_csv(file, index=False)
+    sites = Sites(files)
+    assert sum(map(len, sites.values("x"))) <= 1000
+    assert not sites.is_sampled("code")

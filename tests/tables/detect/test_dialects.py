@@ -1,0 +1,268 @@
+"""Seeded properties of `[table] version = 2`: every dialect gives the same rows, and no row changes another."""
+
+import csv
+import gzip
+import io
+import random
+import unicodedata
+from datetime import date, timedelta
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from pyarrow import parquet
+
+from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.settings import FileFormat, Table, validate
+from fedbucket.tables import delimited
+from fedbucket.tables.arrow import ArrowText
+from fedbucket.tables.columns import read_split
+from fedbucket.tables.detection import detect
+from fedbucket.tables.normalising import level_key, parse_day, parse_number
+from fedbucket.tables.parsing import parse_raw, read_blocks
+from fedbucket.tables.raw import RawColumn
+from fedbucket.tables.sources import RawBlock, Source
+from tests.support.data.workbooks import write_workbook
+
+COLUMNS = {
+    "cost": {"kind": "numeric"},
+    "dose": {"kind": "numeric"},
+    "seen": {"kind": "date"},
+    "ward": {"kind": "category", "levels": ["Gériatrie", "Day care"]},
+    "died": {"kind": "category", "levels": ["no", "yes"]},
+}
+CONTENT = {"version": 2, "task": "classification", "target": "died", "model": "additive", "columns": COLUMNS}
+TABLE = validate(Table, CONTENT, "test")
+NAMES = list(COLUMNS)
+
+
+def draw_rows(seed, count=80):
+    draw = random.Random(seed)
+    return [
+        [
+            round(draw.uniform(-3000, 3000), 2),
+            None if draw.random() < 0.1 else round(draw.uniform(0.5, 3), 3),
+            date(2023, 1, 1) + timedelta(draw.randrange(700)),
+            draw.choice(["Gériatrie", "Day care"]),
+            draw.choice(["no", "yes"]),
+        ]
+        for _ in range(count)
+    ]
+
+
+def as_csv(rows, names=NAMES, **options):
+    out = io.StringIO()
+    csv.writer(out, **options).writerows([names, *rows])
+    return out.getvalue()
+
+
+def declared(path, **settings):
+    return Source.of(path, validate(FileFormat, settings, "test"))
+
+
+def assert_rows(source, rows, tmp_path):
+    """Assert that a source has these rows, split as in a plain CSV file of them, in any order."""
+    (plain := tmp_path / "plain.csv").write_text(as_csv(rows), encoding="utf-8")
+    found, expected = read_split(source, TABLE), read_split(plain, TABLE)
+    for one, other in zip(found, expected, strict=True):
+        orders = [np.argsort(each.values["cost"]) for each in (one, other)]
+        for name in NAMES:
+            np.testing.assert_array_equal(one.values[name][orders[0]], other.values[name][orders[1]], name)
+    assert sorted(np.concatenate([each.values["cost"] for each in found])) == sorted(row[0] for row in rows)
+
+
+def write_dialect(path, rows, draw):
+    marks = draw.choice([",.", ".,", " ,", "'."])
+    minus, currency = draw.choice("-−"), draw.choice(["", " €", " USD"])
+    form = draw.choice(["%Y-%m-%d 23:30:00+05:00", "%d.%m.%Y", "%m/%d/%Y %I:%M %p", "%d/%m/%y", "%d%b%Y", "%B %d, %Y"])
+    case, unicode_form = draw.choice([str, str.upper, str.title]), draw.choice(["NFC", "NFD"])
+    note = draw.choice(["plain", 'a "b", c; d', "two\nlines"])
+
+    def number(value):
+        return "NA" if value is None else f"{value:,}".translate(str.maketrans(",.-", marks + minus))
+
+    cells = [
+        [
+            note,
+            number(cost) + currency,
+            number(dose),
+            seen.strftime(form),
+            f" {unicodedata.normalize(unicode_form, case(ward))} ",
+            draw.choice([case(died), died[0], str(died == "yes")]),
+        ]
+        for cost, dose, seen, ward, died in rows
+    ]
+    text = draw.choice(["", "Export of admissions\n\n"]) + as_csv(
+        cells,
+        ["note", *map(case, NAMES)],
+        delimiter=draw.choice(",;\t|"),
+        lineterminator=draw.choice(["\n", "\r\n"]),
+        quoting=draw.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
+    )
+    data = (text + draw.choice(["", f"({len(rows)} rows)\n"])).encode(draw.choice(["utf-8", "utf-8-sig", "utf-16"]))
+    path.write_bytes(draw.choice([bytes, gzip.compress])(data))
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_table_in_any_text_dialect_gives_the_same_rows_and_split(tmp_path, seed, monkeypatch):
+    monkeypatch.setattr(delimited, "_CHUNK_CHARACTERS", 1500)
+    rows = draw_rows(seed)
+    write_dialect(tmp_path / "site.csv", rows, random.Random(seed))
+    found = detect(declared(tmp_path / "site.csv"), TABLE)
+    assert not found.ambiguous
+    assert_rows(found.source, rows, tmp_path)
+
+
+def draw_cell(draw):
+    pieces = [*"0123456789" * 2, *'.,.,-+e_ %<"\t', "nan", "inf", "0x", "−", "\0", "2024-02-29", "T1", "yes", "0" * 600]
+    return "".join(draw.choices(pieces, k=draw.choice([0, 1, 1, 2, 2, 3, 5])))
+
+
+def parse_cells(cells, settings):
+    block = parse_raw(TABLE.columns, RawBlock(dict.fromkeys(NAMES, cells), ","), FileFormat(**settings))
+    return np.column_stack([each for name in NAMES for each in (block[name].values, block[name].missing)])
+
+
+@pytest.mark.parametrize("settings", [{}, {"decimal": ","}, {"thousands": "", "missing": ("9", "yes")}])
+def test_a_cell_has_the_same_value_alone_among_others_and_without_arrow(settings):
+    draw = random.Random(0)
+    cells = sorted({draw_cell(draw) for _ in range(900)} | {"1,234", "1.234", "1e999", "0" * 1001, "+1", "1.", ".5"})
+    expected = parse_cells(RawColumn(cells), settings)
+    np.testing.assert_array_equal(parse_cells(ArrowText(pa.array(cells)), settings), expected)
+    alone = [parse_cells(ArrowText(pa.array([cell])), settings) for cell in cells]
+    np.testing.assert_array_equal(np.concatenate(alone), expected)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_one_more_row_changes_no_other_row_and_is_never_refused(tmp_path, seed):
+    draw, rows = random.Random(seed), draw_rows(seed, 30)
+    extra = [draw.choice([draw_cell(draw), "x" * 200_000, "1,5", "13/01/2024"]) for _ in range(4)] + ["yes"]
+    place = draw.randrange(len(rows))
+    (before := tmp_path / "before.csv").write_text(as_csv(rows), encoding="utf-8")
+    (after := tmp_path / "after.csv").write_text(as_csv([*rows[:place], extra, *rows[place:]]), encoding="utf-8")
+    (one,), (other,) = (list(read_blocks(path, TABLE, NAMES)) for path in (before, after))
+    for name in NAMES:
+        np.testing.assert_array_equal(np.delete(other[name].values, place), one[name].values)
+    grown = [
+        len(more) - len(less) for less, more in zip(read_split(before, TABLE), read_split(after, TABLE), strict=True)
+    ]
+    assert sorted(grown) == [0, 1]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_arrow_splits_a_line_as_the_plain_splitter_does(seed):
+    from fedbucket.tables.arrow import split_lines
+
+    draw, taken = random.Random(seed), 0
+    for _ in range(700):
+        line = "".join(draw.choices(['"', '"', ",", ",", "a", " ", "é", "\\", "\ufeff"], k=draw.randrange(1, 8)))
+        if columns := split_lines(line + "\n", ",", True, 2, [0, 1]):
+            assert [each.texts()[0] for each in columns] == delimited.split_row(line, ","), line
+            taken += 1
+    assert taken > 30
+
+
+def test_parquet_shards_with_hive_partitions_give_the_same_rows(tmp_path):
+    rows = draw_rows(1)
+    arrow = pa.table(dict(zip(NAMES, zip(*rows, strict=True), strict=True)) | {"unused": [[1]] * len(rows)})
+    arrow = arrow.set_column(1, "dose", arrow["dose"].cast(pa.float32()))
+    parquet.write_to_dataset(arrow, tmp_path / "lake", partition_cols=["ward"])
+    (tmp_path / "lake/_SUCCESS").write_text("done")
+    assert_rows(declared(tmp_path / "lake", decimal=","), rows, tmp_path)
+    (tmp_path / "lake/_delta_log").mkdir()
+    with pytest.raises(TaskError, match="deleted rows"):
+        read_split(tmp_path / "lake", TABLE)
+
+
+def test_a_shard_without_an_agreed_column_is_refused_by_name(tmp_path):
+    (tmp_path / "a.csv").write_text(as_csv(draw_rows(0)), encoding="utf-8")
+    (tmp_path / "b.csv").write_text("cost,died\n1,yes\n")
+    with pytest.raises(TaskError, match=r"b\.csv.*'dose'"):
+        read_split(tmp_path, TABLE)
+
+
+def test_the_sheet_and_title_of_a_workbook_are_detected(tmp_path):
+    rows = draw_rows(2)
+    write_workbook(tmp_path / "book.ods", {"Notes": [["read me"]], "Data": [["Admissions"], NAMES, *rows]})
+    found = detect(declared(tmp_path / "book.ods", decimal=","), TABLE)
+    assert (found.declared.sheet, found.declared.title_lines) == ("Data", 1)
+    assert_rows(found.source, rows, tmp_path)
+
+
+@pytest.mark.parametrize("suffix", ["sav", "dta"])
+def test_spss_and_stata_files_are_read_with_their_value_labels(tmp_path, suffix):
+    import pandas as pd
+    import pyreadstat
+
+    rows = draw_rows(3)
+    frame = pd.DataFrame([[*row[:4], int(row[4] == "yes") + 1] for row in rows], columns=NAMES)
+    write = getattr(pyreadstat, f"write_{suffix}")
+    write(frame, str(path := tmp_path / f"site.{suffix}"), variable_value_labels={"died": {1: "no", 2: "yes"}})
+    assert_rows(path, rows, tmp_path)
+
+
+def test_renames_level_maps_factors_and_missing_codes_are_applied(tmp_path):
+    rows = draw_rows(4)
+    own = [[cost * 4, dose or -999, seen, ward, "12"[died == "yes"]] for cost, dose, seen, ward, died in rows]
+    (path := tmp_path / "own.csv").write_bytes(as_csv(own, ["Kosten", *NAMES[1:]]).encode("mac_roman"))
+    columns = {"cost": {"name": "Kosten", "factor": 0.25}, "died": {"levels": {"1": "no", "2": "yes"}}}
+    found = detect(declared(path, missing=["-999"], columns=columns), TABLE)
+    assert found.declared.encoding == "mac_roman"
+    assert_rows(found.source, rows, tmp_path)
+
+
+def test_stray_quotation_marks_never_swallow_rows(tmp_path):
+    rows = draw_rows(5)
+    notes = {3: '"tall', 9: '5"'}
+    lines = [",".join(map(str, [*row, notes.get(place, "")])).replace("None", "") for place, row in enumerate(rows)]
+    (path := tmp_path / "a.csv").write_text("\n".join([",".join([*NAMES, "note"]), *lines]), encoding="utf-8")
+    with pytest.raises(TaskError, match=r"line 5: .*quoting = false"):
+        read_split(path, TABLE)
+    assert_rows(detect(declared(path), TABLE).source, rows, tmp_path)
+
+
+@pytest.mark.parametrize("damage", [lambda data: data[:-20], lambda data: gzip.compress(data)[:-20]])
+def test_a_truncated_file_is_refused(tmp_path, damage):
+    (path := tmp_path / "a.csv").write_bytes(damage(as_csv(draw_rows(6)).encode()))
+    with pytest.raises(TaskError, match=r"a\.csv"):
+        detect(declared(path), TABLE)
+
+
+@pytest.mark.parametrize("limit", ["delimited.MAX_TEXT", "parsing.MAX_VALUES", "sources.MAX_COLUMNS"])
+def test_a_file_beyond_a_limit_is_refused_with_the_limit(tmp_path, monkeypatch, limit):
+    monkeypatch.setattr(f"fedbucket.tables.{limit}", 4)
+    (path := tmp_path / "a.csv").write_bytes(gzip.compress(as_csv(draw_rows(6)).encode()))
+    with pytest.raises(TaskError, match="at most 4 "):
+        read_split(path, TABLE)
+
+
+def test_version_1_keeps_its_reading(tmp_path):
+    (path := tmp_path / "a.csv").write_text(as_csv([[1, 1, "", "", "Yes"], ["<2", 1, "", "", "no"]]))
+    costs = {
+        version: np.concatenate([each.values["cost"] for each in read_split(path, TABLE.model_copy(update=version_))])
+        for version, version_ in ((1, {"version": 1}), (2, {}))
+    }
+    np.testing.assert_array_equal(costs[1], [np.nan])
+    assert sorted(costs[2]) == [1, 2]
+
+
+def test_numbers_are_read_as_people_write_them():
+    read = {"<0.6": 0.6, "≥ 90": 90, "(0.3)": -0.3, "−1,5": -1.5, "-$1,222.89": -1222.89, "1.222,89 €": 1222.89}
+    read |= {"1 234": 1234, "12,34,567": 1234567, "１２": 12, "97 %": 97, "5-": -5, "1,5E3": 1500, "0,123": 0.123}
+    assert {text: parse_number(text) for text in read} == read
+    assert [parse_number(text, mark) for text in ("1,234", "1.234") for mark in ",."] == [1234, 1.234, 1.234, 1234]
+    assert np.isnan([parse_number(text) for text in ("1-2", "1 2", "1_0", "1.2.3", "--1", "inf", "5 mg", "")]).all()
+
+
+def test_dates_are_read_without_guessing_the_order():
+    written = ["2024-03-04T23:59:00-08:00", "2024/3/4", "20240304", "04MAR2024:08:30:00", "4. März 2024", "04.03.2024"]
+    written += ["Monday, March 4th, 2024", "4 de marzo de 2024", "04-Mar-24"]
+    assert {parse_day(text) for text in written} == {date(2024, 3, 4).toordinal()}
+    assert parse_day("3/4/24 8:30 PM", "%m/%d/%Y") == parse_day("45355", "excel") == date(2024, 3, 4).toordinal()
+    assert np.isnan([parse_day(text) for text in ("04/03/2024", "30/01/2024", "2023-02-29", "March 2024")]).all()
+
+
+def test_codes_keep_their_leading_zeros():
+    assert [level_key(text) for text in ("007", "1.0", "1,50", "100", " None ", "N/A")] == [
+        *("007", "1", "1.5", "100", "none", "")
+    ]

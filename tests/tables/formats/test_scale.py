@@ -1,0 +1,184 @@
+"""Large tables: size limits, passes over the file, and progress."""
+
+import io
+import random
+import tracemalloc
+from contextlib import contextmanager
+from zlib import crc32
+
+import pyarrow as pa
+import pytest
+from pyarrow import parquet
+
+from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.settings import Table, validate
+from fedbucket.tables.columns import read_split
+from fedbucket.tables.encoding import read_rows
+from fedbucket.tables.fitness import assess
+from fedbucket.tables.parsing import read_blocks
+from fedbucket.tables.progress import report_reading, show_reading, track_reading
+from fedbucket.tables.sites import Sites
+from fedbucket.tables.sources import read_raw
+from tests.support.data.workbooks import write_workbook
+
+NUMBER = {"kind": "numeric", "range": [0, 100]}
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+def make_table(column=NUMBER, version=2):
+    columns = {"x": column, "y": {"kind": "category", "levels": ["no", "yes"]}}
+    content = {"version": version, "task": "classification", "target": "y", "model": "logistic", "columns": columns}
+    return validate(Table, content, "test")
+
+
+def write_rows(path, cells):
+    """Write a CSV or Parquet file with these cells in the column x."""
+    if path.suffix == ".parquet":
+        parquet.write_table(pa.table({"x": cells, "y": ["no"] * len(cells)}), path)
+    else:
+        path.write_text("x,y\n" + "".join(f"{cell},no\n" for cell in cells))
+    return path
+
+
+@contextmanager
+def traced_memory():
+    tracemalloc.start()
+    try:
+        yield lambda: tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.fixture
+def shares(monkeypatch):
+    """The progress that is reported, with every file counting as large and read in small blocks."""
+    for name, value in {"progress._LARGE": 1, "delimited._CHUNK_CHARACTERS": 8192, "arrow.BLOCK_ROWS": 1000}.items():
+        monkeypatch.setattr(f"fedbucket.tables.{name}", value)
+    monkeypatch.setattr("fedbucket.tables.reading._REPORTED_LINES", 1000)
+    reported = []
+    with report_reading(lambda path, share: reported.append(share)):
+        yield reported
+
+
+@pytest.mark.parametrize(("name", "version"), [("a.csv", 1), ("a.csv", 2), ("a.parquet", 2)])
+def test_progress_rises_from_0_to_1(tmp_path, shares, name, version):
+    read_split(write_rows(tmp_path / name, ["12.5"] * 8000), make_table(version=version))
+    assert shares == sorted(shares)
+    assert (shares[0], shares[-1]) == (0, 1)
+    assert len({share for share in shares if 0 < share < 1}) >= 3
+
+
+def test_progress_covers_all_shards_of_a_folder(tmp_path, shares):
+    for name in "abcd":
+        write_rows(tmp_path / f"{name}.csv", ["1"] * 10)
+    read_split(tmp_path, make_table())
+    assert shares == [0, 0.25, 0.5, 0.75, 1, 1]
+
+
+def test_only_a_large_file_on_a_terminal_draws_a_line_and_an_error_erases_it(tmp_path, monkeypatch):
+    path = write_rows(tmp_path / "a\x1b[31m.csv", ["1", "2,3,4"])
+
+    def read_to(out):
+        with pytest.raises(TaskError, match="line 3"), show_reading(out):
+            read_split(path, make_table())
+        return out.getvalue()
+
+    assert read_to(Terminal()) == ""
+    monkeypatch.setattr("fedbucket.tables.progress._LARGE", 1)
+    assert read_to(io.StringIO()) == ""
+    _, line, after = read_to(Terminal()).split("\r\x1b[K")
+    assert line.startswith("reading a")
+    assert line.endswith("0 %")
+    assert "\x1b" not in line
+    assert not after
+
+
+def test_a_log_gets_a_line_of_progress_every_half_minute(tmp_path):
+    out, seconds = io.StringIO(), 0
+    with show_reading(out, lambda: seconds), track_reading(tmp_path / "a.csv", 2**30) as advance:
+        for seconds in range(121):
+            advance(seconds / 120)
+    assert out.getvalue() == "reading a.csv  25 %\nreading a.csv  50 %\nreading a.csv  75 %\n"
+
+
+def test_check_reads_a_file_once_if_it_is_written_as_declared(tmp_path, shares):
+    fitness = assess(write_rows(tmp_path / "a.csv", [*range(30), 9999]), make_table())
+    assert shares.count(0) == 1
+    assert fitness.checked.rows == 31
+    assert '"9999"' in fitness.notes[0]
+
+
+@pytest.mark.parametrize("limit", ["MAX_TEXT", "MAX_ROW"])
+def test_no_other_declaration_is_tried_beyond_a_limit(tmp_path, shares, monkeypatch, limit):
+    monkeypatch.setattr(f"fedbucket.tables.delimited.{limit}", 100)
+    path = write_rows(tmp_path / "a.csv", ["1" * 9000])
+    with pytest.raises(TaskError, match="at most 100 characters"):
+        assess(path, make_table())
+    with pytest.raises(TaskError, match="at most 100 characters"):
+        Sites([path])
+    assert shares.count(0) == 2
+
+
+def test_a_header_beyond_the_limit_of_a_row_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedbucket.tables.delimited.MAX_ROW", 100)
+    (path := tmp_path / "a.csv").write_text("x,y," + "z" * 200 + "\n1,no,\n")
+    with pytest.raises(TaskError, match=r"at most 100 characters.*header"):
+        read_split(path, make_table())
+
+
+def test_a_workbook_is_refused_by_its_unpacked_size(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedbucket.tables.workbooks.MAX_WORKBOOK", 100)
+    write_workbook(path := tmp_path / "a.ods", {"Data": [["x", "y"], [1.0, "no"]]})
+    with pytest.raises(TaskError, match="at most 100 bytes"):
+        read_split(path, make_table())
+
+
+@pytest.mark.parametrize("name", ["a.csv", "a.parquet"])
+def test_too_many_values_are_refused_before_most_are_parsed(tmp_path, shares, monkeypatch, name):
+    monkeypatch.setattr("fedbucket.tables.parsing.MAX_VALUES", 40_000)
+    assert sum(map(len, read_split(write_rows(tmp_path / name, ["1"] * 20_000), make_table()))) == 20_000
+    parsed, blocks = [], read_blocks(write_rows(tmp_path / name, ["1"] * 20_001), make_table(), ["x", "y"])
+    with pytest.raises(TaskError, match="at most 40,000 values"):
+        parsed.extend(len(block["x"]) for block in blocks)
+    assert 0 < sum(parsed) <= 2500
+
+
+@pytest.mark.parametrize("name", ["a.csv", "a.parquet"])
+def test_an_oversized_cell_is_missing(tmp_path, name):
+    path = write_rows(tmp_path / name, ["7".zfill(1000), "7".zfill(1001), "7".zfill(500_000)])
+    (block,) = read_blocks(path, make_table(), ["x", "y"])
+    assert block["x"].missing.tolist() == [False, True, True]
+    assert block["x"].values[0] == 7
+
+
+def test_wide_parquet_rows_are_decoded_in_smaller_blocks(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedbucket.tables.arrow._BLOCK_BYTES", 10_000)
+    path = write_rows(tmp_path / "a.parquet", [str(row).zfill(1000) for row in range(100)])
+    sizes = [len(block.columns["x"]) for block in read_raw(path, ["x"])]
+    assert max(sizes) <= 10
+    assert sum(sizes) == 100
+    assert len(list(read_raw(path, ["y"]))) == 1
+
+
+def test_many_levels_take_the_memory_of_their_inputs_or_are_refused_before_it(tmp_path):
+    table = make_table({"kind": "category", "levels": [f"K{level}" for level in range(10_000)]})
+    with traced_memory() as peak:
+        inputs = read_rows(write_rows(tmp_path / "few.csv", ["K7"] * 500), table).inputs
+        with pytest.raises(TaskError, match=r"at most 250,000,000 encoded values.*10,001 inputs"):
+            read_rows(write_rows(tmp_path / "many.csv", ["K7"] * 31_000), table)
+        assert peak() < 2 * inputs.nbytes
+    assert inputs.sum() == inputs[:, 7].sum() == 500
+
+
+def test_version_1_holds_out_by_the_shortest_form_of_each_number(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedbucket.tables.reading._CACHED_ROWS", 1)
+    draw = random.Random(0)
+    cells = ["", "0", "-0", "0.0001", "0.00001", "1.50", "1.0", "01", "+1", "1.", ".5", "1e3", "9007199254740993"]
+    cells += [f"{draw.uniform(-1, 1) * 10 ** draw.randint(-6, 18):.{draw.randint(0, 18)}f}" for _ in range(1000)]
+    forms = [cell and repr(float(cell)).removesuffix(".0") for cell in cells]
+    rows = read_rows(write_rows(tmp_path / "a.csv", cells), make_table(version=1))
+    assert rows.held_out.tolist() == [crc32(f"{form}\0no".encode()) % 5 == 0 for form in forms]

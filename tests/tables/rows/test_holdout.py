@@ -1,0 +1,46 @@
+"""The split of `[table] version = 2`."""
+
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from fedbucket.tables import holdout
+from fedbucket.tables.checking import check
+from fedbucket.tables.columns import read_split
+from fedbucket.tables.encoding import read_rows
+from fedbucket.tables.holdout import held_out_rows
+from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
+
+
+def sides(cells):
+    return Counter(zip(map(tuple, np.nan_to_num(cells, nan=-1).tolist()), held_out_rows(list(cells.T)), strict=True))
+
+
+def test_a_fifth_of_every_group_of_identical_rows_is_held_out(generator):
+    cells = generator.integers(2, size=(8000, 3)).astype(float)
+    counted = sides(cells)
+    for row in {row for row, _ in counted}:
+        assert counted[row, True] / (counted[row, True] + counted[row, False]) == pytest.approx(0.2, abs=0.05)
+
+
+@pytest.mark.parametrize("colliding", [False, True])
+def test_one_more_row_in_any_place_adds_one_row_to_one_set(generator, monkeypatch, colliding):
+    if colliding:
+        mix = holdout._mix
+        monkeypatch.setattr(holdout, "_mix", lambda words: mix(words) % np.uint64(7))
+    for _ in range(100):
+        cells = generator.choice([0.0, -0.0, 1.0, np.nan], size=(60, 2))
+        without, with_ = sides(np.delete(cells, generator.integers(60), axis=0)), sides(cells)
+        assert (with_ - without).total() == 1
+        assert (without - with_).total() == 0
+
+
+def test_all_readers_agree_on_the_split_whatever_the_ranges_and_levels(tmp_path, generator):
+    table = table_of(PATIENTS)
+    file = write_csv(tmp_path / "rows.csv", table, patients(500, generator))
+    ranged = {"kind": "numeric", "range": [0, 1]}
+    other = table_of({"age": ranged, "ph": ranged, "ward": {"kind": "category", "levels": ["c"]}}, model="logistic")
+    held_out = read_split(file, table).held_out
+    np.testing.assert_array_equal(held_out.values["age"], read_split(file, other).held_out.values["age"])
+    assert 70 < len(held_out) == read_rows(file, other).held_out.sum() == check(file, table).held_out < 130

@@ -1,0 +1,173 @@
+"""Inclusion criteria, and the minimum number of rows in an exact sum."""
+
+from datetime import date
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from fedbucket.deployment.sites import open_site
+from fedbucket.exchange.errors import SettingsError, TaskError
+from fedbucket.exchange.settings import ClientSettings, validate
+from fedbucket.exchange.statement import privacy_statement
+from fedbucket.exchange.sums import SUM
+from fedbucket.learners.site import SiteAccess
+from fedbucket.learners.sums.plans import learner_of
+from fedbucket.learners.sums.table_sums import TableSums
+from fedbucket.models.input_check import InputCheck
+from fedbucket.operations.start import first_table_model
+from fedbucket.operations.table_check import check_table, describe_findings
+from fedbucket.tables.columns import parse_block, read_split
+from fedbucket.tables.encoding import read_rows
+from fedbucket.tables.fitness import assess
+from fedbucket.tables.inclusion import with_criteria
+from tests.support.data.tables import PRIVACY, schema, table_of, table_settings
+
+INPUTS = {
+    "age": {"kind": "numeric", "range": [18, 90], "missing": 50.0},
+    "day": {"kind": "date"},
+    "ward": {"kind": "category", "levels": ["a", "b", "c"]},
+}
+ROWS = ["17,2020-01-01,a,0", "18,2020-01-02 13:30,b,1", "19,2020-01-03,c,0", ",2020-01-04,a,1", "70,,z,0"]
+ADULTS = {"age": {"at_least": 18}}
+NO_PRIVACY = {"mechanism": "none"}
+
+
+def write(folder, rows, header="age,day,ward,y"):
+    (path := folder / f"{len(rows)}.csv").write_text("\n".join([header, *rows]) + "\n")
+    return path
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize(
+    ("conditions", "ages"),
+    [
+        (["age >= 18"], [18, 19, 70]),
+        (["age>18", "age < 70"], [19]),
+        (["age = 19"], [19]),
+        (["day <= 2020-01-02"], [17, 18]),
+        (["ward in b, c"], [18, 19]),
+        (["ward != a", "age ≤ 18"], [18]),
+    ],
+)
+def test_rows_that_fail_a_criterion_or_lack_its_value_are_left_out(tmp_path, conditions, ages, version):
+    table, path = with_criteria(table_of(INPUTS, version=version), conditions), write(tmp_path, ROWS)
+    assert sorted(age for part in read_split(path, table) for age in part.values["age"]) == ages
+    assert len(read_rows(path, table).targets) == len(ages)
+
+
+@pytest.mark.parametrize("person", [None, "id"])
+def test_excluded_rows_change_neither_the_split_nor_the_weights_of_the_others(tmp_path, person):
+    rows = [f"{16 + index % 5},2020-01-01,a,{index % 2},p{index % 37}" for index in range(200)]
+    adults, header = [row for row in rows if int(row[:2]) >= 18], "age,day,ward,y,id"
+    selected = read_split(write(tmp_path, rows, header), table_of(INPUTS, person=person, include=ADULTS), bool(person))
+    expected = read_split(write(tmp_path, adults, header), table_of(INPUTS, person=person), bool(person))
+    for found, wanted in zip(selected, expected, strict=True):
+        assert len(wanted) > 0
+        np.testing.assert_array_equal(found.values["age"], wanted.values["age"])
+        np.testing.assert_array_equal(found.weights, wanted.weights)
+
+
+@pytest.mark.parametrize(
+    ("include", "message"),
+    [
+        ({"height": {"above": 1}}, "names of"),
+        ({"age": {"above": 18, "at_most": 18}}, "no value meets"),
+        ({"day": {"above": "2020-01-01", "below": "2020-01-02"}}, "no value meets"),
+        ({"age": {"above": 1, "at_least": 2}}, "one lower"),
+        ({"age": {"above": "2020-01-01"}}, "numbers"),
+        ({"day": {"above": 3}}, "dates"),
+        ({"ward": {"above": 3}}, "category"),
+        ({"ward": {"one_of": ["z"]}}, "'z'"),
+        ({"y": {"one_of": ["1"]}}, "one class"),
+    ],
+)
+def test_contradictory_criteria_are_refused(include, message):
+    with pytest.raises(SettingsError, match=message):
+        table_settings(table=schema(INPUTS, include=include))
+
+
+@pytest.mark.parametrize("condition", ["age", "height > 3", "age > nan", "age in 1", "ward > a", "ward = z", "day > 3"])
+def test_a_malformed_condition_is_refused(condition):
+    with pytest.raises(SettingsError, match="expected"):
+        with_criteria(table_of(INPUTS), [condition])
+
+
+def test_settings_without_criteria_publish_no_new_field():
+    published = table_settings(table=schema(INPUTS, include={"age": {}})).to_bytes()
+    assert b"include" not in published
+    assert b"baseline" not in published
+
+
+@pytest.mark.parametrize("privacy", [PRIVACY, NO_PRIVACY])
+def test_the_privacy_statement_names_the_criteria(privacy):
+    settings = table_settings(table=schema(INPUTS, include=ADULTS), privacy=privacy)
+    assert "age ≥ 18" in str(privacy_statement(settings))
+
+
+def test_scoring_warns_of_rows_outside_the_criteria():
+    table = table_of(INPUTS, include=ADULTS | {"y": {"one_of": ["0", "1"]}})
+    block = {"age": ["17", "30", ""], "day": ["2020-01-01"] * 3, "ward": ["a"] * 3}
+    check = InputCheck(table, {"age": (0, 99), "day": (0, 1e6)})
+    check.add(block, parse_block(table.features, block))
+    assert check.list_notes()[-1].startswith("2 of 3 rows do not meet")
+
+
+def test_scoring_warns_of_the_month_after_a_long_range():
+    table = table_of(INPUTS)
+    block = {"age": ["30"] * 2, "day": ["2019-12-31", "2020-01-15"], "ward": ["a"] * 2}
+    end = date(2019, 12, 31).toordinal() - 0.2
+    check = InputCheck(table, {"age": (0, 99), "day": (end - 3650, end)})
+    check.add(block, parse_block(table.features, block))
+    assert "1 of 2 values later" in " ".join(check.list_notes())
+
+
+def site(folder, min_rows, privacy, **table):
+    """Return a function that sums a round, and the findings of `check`, for 60 adults of whom 20 lack their ward."""
+    path = write(folder, [f"{index},2020-01-01,{['a', 'b', ''][index % 3]},{index % 2}" for index in range(78)])
+    settings = table_settings(table=schema(INPUTS, include=ADULTS, **table), privacy=privacy)
+    content = {"id": "a", "data": str(path), "min_rows": min_rows}
+    own = validate(ClientSettings, content | {"agreement": [{"federation": "study", "task": "table"}]}, "client.toml")
+
+    def send(round_):
+        model = first_table_model(settings)
+        assignment = SimpleNamespace(settings=settings, agreement=own.agreement[0], round=round_, model=model)
+        return TableSums(own, folder, None)(assignment).difference[SUM]
+
+    opened = open_site(settings, SiteAccess(own, folder), None)
+    return send, check_table(assess(path, settings.table), own, settings, opened), learner_of(settings).plan
+
+
+def test_an_exact_sum_needs_the_minimum_of_complete_included_rows(tmp_path):
+    glm = {"model": "glm", "glm": {"family": "binomial"}}
+    send, found, _ = site(tmp_path, 40, NO_PRIVACY, **glm)
+    assert found["fits"]
+    assert send(0).any()
+    send, found, _ = site(tmp_path, 41, NO_PRIVACY, **glm)
+    assert (found["fits"], found["excluded"], found["rows_in_exact_sums"]) == (False, 18, 40)
+    lines = "\n".join(describe_findings(found, "a.csv"))
+    assert "60 of 78 rows meet" in lines
+    assert "min_rows = 41" in lines
+    with pytest.raises(TaskError, match="min_rows = 41"):
+        send(0)
+
+
+@pytest.mark.parametrize(("min_rows", "is_sent"), [(1, True), (30, False)])
+def test_too_few_held_out_rows_are_left_out_of_the_evaluation(tmp_path, min_rows, is_sent):
+    send, _, plan = site(tmp_path, min_rows, NO_PRIVACY)
+    assert send(0).any()
+    assert send(len(plan) - 1).any() == is_sent
+
+
+def test_the_minimum_never_makes_a_client_refuse_under_differential_privacy(tmp_path):
+    send, found, _ = site(tmp_path, 1000, PRIVACY)
+    assert found["fits"]
+    assert send(0).any()
+
+
+def test_a_private_pytorch_model_takes_no_criteria_because_an_empty_client_would_stop():
+    columns, train = {"age": {"kind": "numeric", "range": [0, 100]}}, {"learning_rate": 0.1, "batch_size": 32}
+    table = schema(columns, model="logistic", include={"age": {"at_least": 99}})
+    with pytest.raises(SettingsError, match="its silence would reveal"):
+        table_settings(table=table, train=train)
+    assert table_settings(table=table, train=train, privacy={"mechanism": "none"}).table.include

@@ -1,0 +1,192 @@
+"""A person as the unit: finding the column, the split, the bound on all of a person's rows, and the ledger."""
+
+import csv
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from fedbucket.audit.hostile_tables import honest_states, hostile_state
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.ledger.round_account import spending_of
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.exchange.errors import LedgerError, SettingsError, TaskError
+from fedbucket.exchange.settings import Budget, read_client, read_federation
+from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.learners.evaluation.table_metrics import measure
+from fedbucket.learners.sums.plans import learner_of
+from fedbucket.scaffold.trial import federation_from
+from fedbucket.tables.columns import Columns, person_weights, read_split
+from fedbucket.tables.proposal import propose
+from tests.support.data.tables import PATIENTS, PRIVACY, fit, patients, schema, table_of, table_settings
+
+PERSON = PRIVACY | {"unit": "person"}
+
+
+def write(path, header, rows):
+    with path.open("w", newline="") as file:
+        csv.writer(file).writerows([header, *rows] if header else rows)
+    return path
+
+
+def visits(person, count, generator):
+    rows = patients(count, generator).values
+    return [[person, age, ph, "abc"[ward], y] for age, ph, ward, y in zip(*rows.values(), strict=True)]
+
+
+def by_person(**more):
+    return table_settings(privacy=PERSON, table=schema(PATIENTS, person="id"), **more)
+
+
+@pytest.mark.parametrize("count", [1, 7, 1000])
+def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, generator, count):
+    settings, header = by_person(), ["id", *PATIENTS, "y"]
+    learner, others = learner_of(settings), [row for n in range(60) for row in visits(f"p{n}", 1 + n % 4, generator)]
+    without = read_split(write(tmp_path / "without.csv", header, others), settings.table, per_person=True)
+    states, reached = list(honest_states(learner, without.training)), np.zeros(settings.total_rounds)
+    for person in ("x1", "x2", "x3", "x4", "x5", "x6", "x7", "x8"):
+        rows = [*others, *visits(person, 1, generator) * (count - count // 4), *visits(person, count // 4, generator)]
+        file = write(tmp_path / "with.csv", header, [rows[index] for index in generator.permutation(len(rows))])
+        with_ = read_split(file, settings.table, per_person=True)
+        for round_, honest in enumerate(states):
+            for state in (honest, hostile_state(honest, generator)):
+                moved = np.linalg.norm(learner.row_sum(round_, state, with_) - learner.row_sum(round_, state, without))
+                reached[round_] = np.maximum(reached[round_], moved)
+    assert (reached <= 1).all()
+    assert (reached > 0.3).all(), "persons fell on both sides of the split"
+    unweighted = [
+        learner.row_sum(0, states[0], read_split(each, settings.table)) for each in (file, tmp_path / "without.csv")
+    ]
+    assert count == 1 or np.linalg.norm(unweighted[0] - unweighted[1]) > 2, "the control: rows with full weight"
+
+
+def test_a_person_is_held_out_as_a_whole_and_rows_of_nobody_are_left_out(tmp_path):
+    rows = [[f"p{n}", n, 7.4, "a", visit % 2] for visit in range(3) for n in range(500)] + [["", 999, 7.4, "a", 1]]
+    split = read_split(write(tmp_path / "a.csv", ["id", *PATIENTS, "y"], rows), by_person().table, per_person=True)
+    trained, held_out = (set(side.values["age"]) for side in split)
+    assert trained | held_out == set(range(500))
+    assert not trained & held_out
+    assert split.held_out.weights.sum() == pytest.approx(len(held_out))
+    assert 70 < len(held_out) < 130
+
+
+def test_five_rows_per_person_give_a_model_no_worse_than_one_row_per_person(generator):
+    table, test, losses = table_of(PATIENTS), patients(6000, generator), []
+    for seed in range(8):
+        rows = patients(2500, generator)
+        five, one = Columns(rows.values, person_weights(np.arange(2500) // 5)), rows.take(slice(0, None, 5))
+        models = (fit(table, own, seed=seed)[0] for own in (five, one))
+        losses.append([measure(model.outputs(test.values), test.values["y"])["log_loss"] for model in models])
+    with_five, with_one = np.mean(losses, axis=0)
+    assert with_five <= with_one
+
+
+@pytest.mark.parametrize(
+    ("column", "form"),
+    [("MRN", "{}"), ("USUBJID", "S1-{}"), ("patient_nbr", "{}"), ("customerID", "C{}"), ("Chart", "ZH-{}")],
+)
+@pytest.mark.parametrize("each", [2, 72])
+def test_new_finds_the_person_column_and_proposes_that_unit(tmp_path, generator, column, form, each):
+    rows = [
+        [f"v{n}-{k}", *row]
+        for n in range(60)
+        for k, row in enumerate(visits(form.format(7001 + 13 * n), each, generator))
+    ]
+    file = write(tmp_path / "north.csv", ["visit_id", column, *PATIENTS, "y"], rows)
+    _, proposal = federation_from(tmp_path / "study", [file])
+    settings = read_federation(tmp_path / "study/federation.toml")
+    assert (settings.table.person, settings.guarantee.unit, proposal.persons.most_rows) == (column, "person", each)
+    assert read_client(tmp_path / "study/clients/north.toml").budget.unit == "person"
+    assert settings.client[0].examples in (40, 50, 60)
+    assert "7001" not in (tmp_path / "study/federation.toml").read_text()
+
+
+def test_the_person_column_can_be_named_or_declined(tmp_path, generator):
+    rows = [[n // 2, *row] for n in range(60) for row in visits(7001 + 13 * n, 3, generator)]
+    file = write(tmp_path / "north.csv", ["household", "MRN", *PATIENTS, "y"], rows)
+    assert propose([file], person="household").table.person == "household"
+    declined = propose([file], person="").table
+    assert (declined.person, "MRN" in declined.ignore) == (None, True)
+    with pytest.raises(TaskError, match=r"person: .*'nobody'"):
+        propose([file], person="nobody")
+
+
+def test_a_category_of_fewer_than_twenty_persons_is_not_proposed_however_many_rows_it_has(tmp_path):
+    rows = [[7001 + n, "isolation" if n < 19 else "ab"[n % 2], n % 3 % 2] for n in range(80) for _ in range(10)]
+    proposal = propose([write(tmp_path / "a.csv", ["MRN", "ward", "y"], rows)])
+    assert proposal.table.columns["ward"].levels == ("a", "b")
+    assert proposal.rare_levels == {"ward": 1}
+
+
+def test_a_first_line_of_data_is_not_taken_for_a_header_and_is_not_repeated(tmp_path, generator):
+    rows = [row for n in range(200) for row in visits(f"P{7001 + n}", 1, generator)]
+    with pytest.raises(TaskError, match="header") as refusal:
+        propose([write(tmp_path / "a.csv", None, rows)])
+    assert "P7001" not in str(refusal.value)
+    years = [[*generator.normal(50, 9, 3).round(1), n % 2] for n in range(200)]
+    assert set(propose([write(tmp_path / "b.csv", ["2019", "2020", "2021", "y"], years)]).table.features) == {
+        "2019",
+        "2020",
+        "2021",
+    }
+
+
+def test_a_ledger_keeps_one_person_column():
+    ledger, budget = (
+        Ledger(MemoryStore(lambda: 0.0), "data"),
+        Budget(unit="person", adjacency="add-or-remove", epsilon=9.0, delta=1e-5),
+    )
+    ledger.open("person", "add-or-remove", bytes(32))
+    spending = spending_of(mechanism_of(by_person(), "a"), 0)
+    ledger.charge(budget, spending)
+    with pytest.raises(LedgerError, match=r"'id'.*'visit'"):
+        ledger.charge(budget, replace(spending, settings_sha256="0" * 64, person="visit"))
+
+
+@pytest.mark.parametrize(
+    ("sections", "named"),
+    [
+        ({"table": None, "train": {"learning_rate": 0.1}}, "PyTorch task"),
+        ({}, "table.person: is missing"),
+        ({"table": schema(PATIENTS, person="age")}, "cannot be an input"),
+    ],
+)
+def test_a_person_as_unit_is_refused_where_it_cannot_be_kept(sections, named):
+    with pytest.raises(SettingsError, match=named):
+        table_settings(privacy=PERSON, **sections)
+
+
+def test_measurements_are_not_taken_for_persons_or_identifiers(tmp_path):
+    rows = [[11 + row % 40, row % 50 / 4, row % 35 * 3, row % 2] for row in range(400)]
+    table = propose([write(tmp_path / "a.csv", ["PT", "member", "cell_number", "y"], rows)]).table
+    assert (table.person, set(table.features)) == (None, {"PT", "member", "cell_number"})
+
+
+def test_a_code_for_an_unknown_patient_does_not_hide_the_person_column(tmp_path):
+    rows = [[row % 50 - 1, row % 7, row % 2] for row in range(400)]
+    assert propose([write(tmp_path / "a.csv", ["pt_id", "x", "y"], rows)]).table.person == "pt_id"
+
+
+def test_the_numbered_header_that_pandas_writes_is_a_header(tmp_path):
+    rows = [[row % 7, row % 5, row % 3, row % 2] for row in range(200)]
+    assert set(propose([write(tmp_path / "a.csv", ["0", "1", "2", "target"], rows)]).table.features) == {"0", "1", "2"}
+
+
+@pytest.mark.parametrize("column", ["nr", "idcode", "ID_no"])
+def test_a_column_that_is_named_only_as_an_identifier_holds_the_persons(tmp_path, column):
+    rows = [[13 * (n // 8), n % 17, n % 2] for n in range(400)]
+    assert propose([write(tmp_path / "a.csv", [column, "age", "y"], rows)]).table.person == column
+
+
+@pytest.mark.parametrize(("each", "person", "warns"), [(8, None, True), (1, None, False), (8, "", False)])
+def test_an_unused_identifier_that_repeats_within_a_file_gets_a_warning(tmp_path, each, person, warns):
+    rows = [[13 * (n // each), n % 17, n % 2] for n in range(400)]
+    files = [write(tmp_path / name, ["mother_id", "age", "y"], rows) for name in ("a.csv", "b.csv")]
+    assert ("up to 8 rows" in propose(files, person=person).doubtful.get("mother_id", "")) == warns
+
+
+@pytest.mark.parametrize(("rare", "kind"), [(1, "category"), (731, "numeric")])
+def test_a_flag_that_few_persons_have_is_a_category_but_another_rare_number_stays_unnamed(tmp_path, rare, kind):
+    rows = [[rare * (n < 7), n % 17, n % 2] for n in range(400)]
+    table = propose([write(tmp_path / "a.csv", ["flag", "age", "y"], rows)], model="additive").table
+    assert table.columns["flag"].kind == kind

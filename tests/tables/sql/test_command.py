@@ -1,0 +1,246 @@
+"""`fedbucket extract`: what it publishes, what it refuses, and what it never shows."""
+
+import logging
+import os
+import signal
+from pathlib import Path
+from urllib.parse import quote_plus
+
+import pytest
+from pyarrow import parquet
+
+from fedbucket.client.data import data_source, find_query_digest
+from fedbucket.exchange.errors import FedbucketError
+from fedbucket.extraction.database import Database
+from fedbucket.extraction.extract import extract_table
+from fedbucket.extraction.query import Query, read_query
+from tests.support.data.extracts import NUMBERS, cells
+from tests.support.servers.databases import postgres
+from tests.support.servers.emulators import running
+from tests.support.stores.behind import behind
+
+ONE = "SELECT 1 AS x"
+LATE_FAILURE = NUMBERS.format(50_000) + "SELECT abs(-9223372036854725808 - n) AS x FROM numbers"  # the last overflows
+
+
+def list_files():
+    return {path.name for path in Path().rglob("*")} - {"site.db", "cohort.sql"}
+
+
+def test_a_query_that_fails_late_leaves_the_earlier_extract_and_nothing_else(extract, database):
+    extract(database.url, ONE)
+    before = Path("cohort.parquet").read_bytes()
+    assert "the query failed" in extract(database.url, LATE_FAILURE, status=1).output
+    assert Path("cohort.parquet").read_bytes() == before
+    assert list_files() == {"cohort.parquet"}
+
+
+def test_rows_are_streamed_and_nothing_is_published_before_the_end(database, tmp_path):
+    seen, out = [], tmp_path / "cohort.parquet"
+    with pytest.raises(FedbucketError):
+        extract_table(
+            Database.from_url(database.url), Query(LATE_FAILURE), str(out), lambda rows: seen.append(out.exists())
+        )
+    assert len(seen) > 5, "batches arrived before the database reached the last row"
+    assert not any(seen)
+
+
+def test_long_texts_get_small_batches_and_several_row_groups(sqlite, tmp_path):
+    totals, query = [], Query(NUMBERS.format(400) + "SELECT printf('%100000d', n) AS x FROM numbers")
+    extract_table(Database.from_url(sqlite.url), query, str(tmp_path / "wide.parquet"), totals.append)
+    assert len(totals) > 50
+    assert parquet.read_metadata(tmp_path / "wide.parquet").num_row_groups == 3
+
+
+def test_sigterm_removes_the_partial_file(extract, sqlite, monkeypatch):
+    monkeypatch.setattr(
+        "fedbucket.extraction.columns.RowConverter.convert", lambda *_: os.kill(os.getpid(), signal.SIGTERM)
+    )
+    interrupt = signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)
+    try:
+        extract(sqlite.url, ONE, status=130)
+    finally:
+        signal.signal(signal.SIGINT, interrupt[0])
+        signal.signal(signal.SIGTERM, interrupt[1])
+    assert list_files() == set()
+
+
+def test_progress_counts_the_rows(extract, sqlite, monkeypatch):
+    monkeypatch.setattr("fedbucket.commands.extract._LOG_EVERY", 0)
+    done = extract(sqlite.url, NUMBERS.format(1500) + "SELECT n FROM numbers")
+    assert "1,500 rows" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.lengthy
+def test_postgresql_refuses_a_select_with_a_side_effect(extract, postgresql):
+    postgresql.execute("CREATE SEQUENCE s")
+    assert "read-only transaction" in extract(postgresql.url, "SELECT nextval('s') AS x", status=1).output
+
+
+@pytest.mark.parametrize("query", ['SELECT "agee" AS x FROM t', """SELECT age FROM t WHERE "agee" <> 'x'"""])
+def test_a_misspelt_column_in_double_quotes_is_not_read_as_a_text(extract, database, query):
+    database.execute("CREATE TABLE t (age INTEGER); INSERT INTO t VALUES (1)")
+    assert "agee" in extract(database.url, query, status=1).output
+    assert list_files() == set()
+
+
+def test_sqlite_still_reads_quotes_in_names_texts_and_comments(extract, sqlite):
+    sqlite.execute("""CREATE TABLE t ("a""b`", [c"]); INSERT INTO t VALUES ('one', 'two')""")
+    extract(sqlite.url, """SELECT "a""b`" || [c"] /* " */ || '"x"' || "c\"\"\" AS "x" FROM t -- "y""")
+    assert cells() == ['onetwo"x"two']
+
+
+@pytest.mark.lengthy
+def test_an_error_of_postgresql_points_into_the_query_as_written(extract, postgresql):
+    output = extract(postgresql.url, "SELECT agee", status=1).output
+    assert "LINE 1: SELECT agee\n               ^" in output
+
+
+@pytest.mark.lengthy
+def test_a_refused_password_names_its_variable_also_with_libpqs_short_scheme(extract, postgresql):
+    url = postgresql.url.replace("postgresql+psycopg", "postgres")
+    assert "no read-only transaction" not in extract(url, ONE).output
+    refusal = extract(url, ONE, status=1, env={"FEDBUCKET_DATABASE_PASSWORD": "Hunter2x"}).output
+    assert "FEDBUCKET_DATABASE_PASSWORD" in refusal
+
+
+def test_repeated_column_names_are_refused_by_name(extract, database):
+    done = extract(database.url, "SELECT 1 AS person_id, 2 AS age, 3 AS person_id", status=1)
+    assert "several columns named 'person_id'" in done.output
+    assert list_files() == set()
+
+
+def test_an_empty_result_is_written_with_its_columns_and_a_warning(extract, database):
+    done = extract(database.url, "SELECT 1 AS x, 'a' AS y WHERE 1 = 0")
+    assert "no rows" in done.stderr
+    assert parquet.read_table("cohort.parquet").to_pydict() == {"x": [], "y": []}
+
+
+def test_the_query_is_sent_as_written(extract, database):
+    extract(database.url, "-- 100% of :them?\nSELECT '%s :name ? %(x)s' AS x; -- the end\n")
+    assert cells() == ["%s :name ? %(x)s"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_the_digest_ignores_how_the_query_was_saved(extract, sqlite, encoding):
+    extract(sqlite.url, "SELECT\r\n'Zürich' AS x;\r\n".encode(encoding))
+    assert cells() == ["Zürich"]
+    assert find_query_digest(Path(), "cohort.parquet") == Query("SELECT\n'Zürich' AS x").sha256
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"), [(b"SELECT\n'Z\xfcrich'", "line 2"), (b"-- nothing\n", "none"), (b"S\0E\0", "NUL")]
+)
+def test_a_file_without_readable_sql_is_refused(tmp_path, content, problem):
+    (tmp_path / "q.sql").write_bytes(content)
+    with pytest.raises(FedbucketError, match=problem):
+        read_query(tmp_path / "q.sql")
+
+
+def test_only_a_changed_query_gets_a_warning(extract, sqlite):
+    extract(sqlite.url, ONE)
+    assert not extract(sqlite.url, ONE).stderr
+    assert "query has changed" in extract(sqlite.url, "SELECT 2 AS x").stderr
+
+
+@pytest.mark.parametrize(
+    ("text", "keyword"),
+    [
+        ("SELECT * FROM t LIMIT 100", "LIMIT"),
+        ("select top (10) * from t", "TOP"),
+        ("SELECT * FROM t FETCH FIRST ROW ONLY", "FETCH FIRST"),
+        ("SELECT * FROM (SELECT * FROM t USING SAMPLE 10)", "USING SAMPLE"),
+        ("SELECT * FROM t TABLESAMPLE SYSTEM_ROWS(100)", "TABLESAMPLE"),
+        ("SELECT * FROM t TABLESAMPLE BERNOULLI (10)", None),
+        ("SELECT sample FROM t USING SAMPLE 10 PERCENT (bernoulli)", None),
+        ("SELECT (SELECT x FROM m WHERE m.id = t.id ORDER BY abs(day) LIMIT 1), 'limit 5' FROM t -- limit 3", None),
+    ],
+)
+def test_a_limit_on_the_whole_result_is_found(text, keyword):
+    assert Query(text).find_row_limit() == keyword
+
+
+def test_a_new_extract_is_private_and_goes_into_a_named_folder(extract, sqlite):
+    assert "LIMIT" in extract(sqlite.url, f"{ONE} LIMIT 1", "--out", "tables/").stderr
+    assert Path("tables/cohort.parquet").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("out", ["site.db", "cohort.sql", "https://host.invalid/cohort.parquet"])
+def test_only_a_parquet_file_is_ever_replaced(extract, sqlite, out):
+    before = Path("site.db").read_bytes()
+    assert "--out" in extract(sqlite.url, ONE, "--out", out, status=2).output
+    assert Path("site.db").read_bytes() == before
+    assert list_files() == set()
+
+
+def test_a_missing_sqlite_file_is_not_created(extract):
+    assert "no such SQLite file" in extract("sqlite:///typo.db", ONE, status=1).output
+    assert list_files() == set()
+
+
+def test_without_a_terminal_the_missing_variable_is_named(extract):
+    assert "FEDBUCKET_DATABASE_URL" in extract(None, ONE, status=1).output
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("cloud", ["gcs", "azure", "s3"])
+def test_an_extract_in_a_bucket_is_replaced_only_by_a_complete_one(extract, sqlite, cloud):
+    with running(cloud) as bucket:
+        behind(bucket).make()
+        url = f"{bucket}/tables/cohort.parquet"
+        extract(sqlite.url, ONE, "--out", url)
+        large = NUMBERS.format(20) + "SELECT hex(randomblob(500000)) AS x FROM numbers"  # several parts
+        assert "query has changed" in extract(sqlite.url, large, "--out", f"{bucket}/tables/").stderr
+        extract(sqlite.url, LATE_FAILURE, "--out", url, status=1)
+        assert list_files() == set()
+        assert parquet.read_table(data_source(Path(), url, Path("cache"))).num_rows == 20
+        assert find_query_digest(Path(), url) == Query(large).sha256
+
+
+@pytest.mark.lengthy
+def test_the_password_comes_from_a_variable_or_a_prompt_and_reaches_no_file_or_log(
+    extract, postgresql, monkeypatch, caplog
+):
+    caplog.set_level(logging.DEBUG)
+    password = postgres().password
+    without = postgresql.url.replace(f":{password}", "")
+    outputs = [extract(without, ONE, env={"FEDBUCKET_DATABASE_PASSWORD": password}).output]
+    monkeypatch.setattr("fedbucket.commands.extract.is_interactive", lambda: True)
+    outputs.append(extract(None, ONE, input=f"{without}\n{password}\n").output)
+    outputs.append(extract(None, ONE, input=f"{postgresql.url}\n").output)
+    assert password not in "".join(outputs) + caplog.text
+    assert password.encode() not in Path("cohort.parquet").read_bytes()
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    "url",
+    [
+        "postgresql+psycopg://analyst:Hunter2x@{server}/postgres",
+        "postgresql+psycopg://analyst:Hunter2x@{server}/postgres?sslmode=Hunter2x",
+        "postgresql+psycopg://analyst@{server}/postgres?password=Hunter2x&sslmode=Hunter2x",
+        "postgresql+psycopg://analyst:Hunter2x@{server}/postgres?connect_timeout=Hunter2x",
+        "postgresql+psycopg://analyst:a@Hunter2x@{server}/postgres",
+        "postgresql+psycopg://analyst:Hunter2x/postgres",
+        "postgresql+nodriver://analyst:Hunter2x@{server}/postgres",
+        "postgresql+pg8000://analyst:Hunter2x@{server}/postgres",
+        "host=127.0.0.1 password=Hunter2x",
+    ],
+)
+def test_no_error_shows_the_password(extract, url):
+    done = extract(url.format(server=f"127.0.0.1:{postgres().port}"), ONE, status=1)
+    assert "Hunter2x" not in done.output
+
+
+def test_a_password_inside_an_odbc_string_is_hidden_too(sqlite):
+    options = quote_plus("UID=a;PWD={Hunter;2x};")
+    database = Database.from_url(f"{sqlite.url}?uri=true&odbc_connect={options}")
+    with pytest.raises(FedbucketError) as raised, database.connect():
+        raise ValueError("bad option Hunter;2x")
+    assert str(raised.value).endswith("bad option ***")
+    assert "Hunter" not in repr(database)
+
+
+@pytest.mark.parametrize("any_database", ["sqlite", "duckdb"], indirect=True)
+def test_a_database_file_ignores_the_password_of_another_database(extract, any_database):
+    assert "Wrote" in extract(any_database.url, ONE, env={"FEDBUCKET_DATABASE_PASSWORD": "left over"}).output

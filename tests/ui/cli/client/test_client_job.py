@@ -1,0 +1,162 @@
+"""`fedbucket client job`, as the image's entry point: real processes, and the queue that starts them."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from fedbucket.client.attempts import attempting, is_attempt_running
+from fedbucket.commands import main
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import ConsentRefused, TaskError
+from fedbucket.exchange.probing import answer_key
+from fedbucket.exchange.stores import exists, open_store
+from tests.support.deployment.own_machine import PLAIN, Own, await_that
+from tests.support.patience import PATIENCE
+from tests.support.servers.queues import queue
+
+ROOT = Path(__file__).parents[4]
+(ENTRY_POINT,) = [
+    json.loads(line.removeprefix("ENTRYPOINT "))
+    for line in (ROOT / "Dockerfile").read_text().splitlines()
+    if line.startswith("ENTRYPOINT ")
+]
+
+
+@pytest.fixture
+def own(tmp_path: Path) -> Own:
+    """A client for whose answer a round waits; a training that was begun counts as under way for ten minutes."""
+    own = Own(tmp_path, PLAIN)
+    own.toml.write_text(own.toml.read_text().replace("time_limit = 1", "time_limit = 600"))
+    own.start()
+    return own
+
+
+@contextmanager
+def execution(own: Own, seconds_a_step: float = 0, **variables: str) -> Iterator[subprocess.Popen[str]]:
+    """Start the image's entry point, as a cloud does; the settings are in the environment alone."""
+    settings = {"FEDBUCKET_CLIENT": own.toml.read_text(), "SECONDS_A_STEP": str(seconds_a_step)}
+    path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    environment = {**os.environ, **path, **settings, **variables}
+    with subprocess.Popen(ENTRY_POINT, cwd=own.folder, stdout=subprocess.PIPE, text=True, env=environment) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def ended(process: subprocess.Popen[str]) -> tuple[int, str, str]:
+    """Return the exit status, the outcome that an alert goes by, and all that was logged."""
+    said = process.communicate(timeout=PATIENCE)[0]
+    return process.returncode, json.loads(said.splitlines()[-1])["outcome"], said
+
+
+def run(own: Own, **variables: str) -> tuple[int, str, str]:
+    with execution(own, **variables) as process:
+        return ended(process)
+
+
+def is_training(own: Own) -> bool:
+    return any(open_store(own.state).list(keys.attempts("orchard", 0)))
+
+
+@pytest.mark.lengthy
+def test_a_message_starts_one_execution_and_no_second_one_trains_for_the_round(own: Own) -> None:
+    with queue(own.folder / "azurite.log") as tickets:
+        woken: Mapping[str, str] = {**tickets.environment, "FEDBUCKET_QUEUE_URL": tickets.url}
+
+        def due(running: int) -> int:
+            """How many executions the azure-queue scaler starts, of one at most."""
+            return max(0, min(1, tickets.length) - running)
+
+        tickets.put("a ticket's event")
+        tickets.put("the same event, again")
+        assert due(running=0) == 1
+        with execution(own, seconds_a_step=0.1, **woken) as first:
+            await_that(lambda: is_training(own))
+            assert tickets.length == 0
+            tickets.put("the same event, late")
+            assert due(running=1) == 0
+            status, outcome, said = run(own)  # by the schedule, which asks nobody
+            assert (status, outcome) == (0, "done"), said
+            assert "skipped, as it may still be running" in said
+            assert ended(first)[:2] == (0, "done")
+        assert exists(own.parent, str(keys.Answer("orchard", "alder", 0)))
+        assert due(running=0) == 1
+        open_store(own.state).create(keys.probe("", "0123456789ab"), b"")
+        assert run(own, **woken)[:2] == (0, "done")
+        assert exists(open_store(own.state), answer_key("0123456789ab", "event")), "the doctor is answered"
+        assert due(running=0) == 0
+    assert len(list(open_store(own.state).list(keys.attempts("orchard", 0)))) == 1
+
+
+@pytest.mark.lengthy
+def test_sigterm_saves_the_training_and_the_next_try_goes_on_with_it(own: Own) -> None:
+    with execution(own, seconds_a_step=0.1) as process:
+        await_that(lambda: is_training(own))
+        process.send_signal(signal.SIGTERM)
+        status, outcome, said = ended(process)
+    assert (status, outcome) == (75, "paused"), said
+    status, outcome, said = run(own)
+    assert (status, outcome) == (0, "done"), said
+    assert "resumes from checkpoint 0" in said
+
+
+def test_the_doctor_expects_no_event_where_only_a_schedule_starts_jobs(tmp_path: Path) -> None:
+    own = Own(tmp_path, PLAIN, inbox=(tmp_path / "inbox").as_uri())
+    state = open_store(own.state)
+    with ThreadPoolExecutor() as pool:
+        asked = pool.submit(CliRunner().invoke, main, ["doctor", str(own.toml), "--wait", str(int(PATIENCE)), "--json"])
+        await_that(lambda: any(state.list(keys.PROBES)))
+        status, outcome, said = run(own, CLOUD_RUN_JOB="alder-job")
+        assert (status, outcome) == (0, "done"), said
+        found = {each["check"]: each["sound"] for each in json.loads(asked.result().stdout)}
+    assert (found["timer trigger"], found["event trigger"]) == (True, None)
+
+
+def test_what_a_person_must_mend_is_a_failure(own: Own, capfd) -> None:
+    own.toml.write_text(own.toml.read_text().replace(PLAIN.sha256, "0" * 64))
+    status, outcome, said = run(own)
+    assert (status, outcome) == (1, "failed")
+    assert "ConsentRefused: alder does not agree to orchard" in said
+    assert '"outcome": "failed"' in said  # by which infra/modules/functions-azure/alerts.tf knows it
+    assert "Traceback" not in capfd.readouterr().err
+
+
+def test_a_queue_by_a_wrong_url_is_a_failure_that_names_it(own: Own, capfd) -> None:
+    status, outcome, said = run(own, FEDBUCKET_QUEUE_URL="objects")
+    assert (status, outcome) == (1, "failed")
+    assert "objects: expected the URL of a queue" in said
+    assert not is_training(own)
+    assert "Traceback" not in capfd.readouterr().err
+
+
+@pytest.mark.lengthy
+def test_the_retry_of_a_failed_round_fails_until_the_round_is_answered(own):
+    with pytest.raises(TaskError), attempting(open_store(own.state), "orchard", 0, time_limit=0):
+        raise TaskError("no table")
+    status, outcome, said = run(own)
+    assert (status, outcome) == (1, "failed")
+    assert "still unanswered" in said
+    own.toml.write_text(own.toml.read_text().replace("time_limit = 600", "time_limit = 1"))
+    await_that(lambda: not is_attempt_running(open_store(own.state), "orchard", 0, 1))
+    assert run(own)[:2] == (0, "done")
+    assert exists(own.parent, str(keys.Answer("orchard", "alder", 0)))
+
+
+def test_a_bug_keeps_its_traceback(monkeypatch):
+    def fail(_side):
+        raise ExceptionGroup("sweep", [ConsentRefused("no"), ZeroDivisionError()])
+
+    monkeypatch.setattr("fedbucket.commands.client_job.on_timer", fail)
+    monkeypatch.setattr("fedbucket.commands.client_job.logs.log_as_json", lambda: None)
+    monkeypatch.setattr("fedbucket.commands.client_job.heed_sigterm", lambda: lambda: False)
+    assert isinstance(CliRunner().invoke(main, ["client", "job"]).exception, ExceptionGroup)

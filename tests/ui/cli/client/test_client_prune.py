@@ -1,0 +1,121 @@
+"""`fedbucket client prune`: releases of closed rounds go, on record, and no release is drawn in their place."""
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.private_state import PrivateFolder
+from fedbucket.commands import main
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import LedgerError
+from fedbucket.exchange.stores.file import FileStore
+from fedbucket.operations.retention import list_removable_releases, prune_releases
+from tests.support.federations.federation import Federation
+from tests.support.federations.private import LEDGER, Private, agreed
+from tests.support.stores.buckets import contents
+from tests.support.stores.watched import Crash, CrashingStore, Killed, tolerated
+
+CLIENT = """
+id = "alder"
+data = "rows.csv"
+state = "{state}"
+[[agreement]]
+federation = "orchard"
+task = "task.py"
+parent = "{parent}"
+"""
+
+
+def release(round_: int) -> str:
+    return str(keys.Release("orchard", round_))
+
+
+@pytest.fixture
+def federation() -> Private:
+    """Two rounds have closed, and alder has answered the third."""
+    found = Private(agreed("example", rounds=4)).start()
+    found.deliver_until(keys.Receipt("orchard", 2, "alder"))
+    assert isinstance(found, Private)
+    return found
+
+
+def pruned(federation: Private) -> list[int]:
+    state = federation.states["alder"]
+    found = list_removable_releases(state, federation.parent_bucket, "orchard")
+    prune_releases(state, "data", found.values())
+    return list(found)
+
+
+def test_releases_of_closed_rounds_are_removed_and_noted_and_nothing_else(federation: Private) -> None:
+    state = federation.states["alder"]
+    before = contents(state)
+    assert pruned(federation) == [0, 1]
+    after = contents(state)
+    assert before.keys() - after.keys() == {release(0), release(1)}
+    assert after.keys() - before.keys() == {f"{LEDGER}000007.json"}
+    chain = Ledger(state, "data").chain()
+    assert chain.pruned == set(list(chain.charges)[:2])
+    assert pruned(federation) == []
+    assert contents(state) == after
+    federation.deliver_all()
+    assert len(federation.models) == 5, "the federation goes on to its end"
+
+
+def test_the_newest_release_stays_though_its_round_has_closed(federation: Private) -> None:
+    federation.deliver_all()
+    assert federation.finished
+    assert pruned(federation) == [0, 1, 2]
+
+
+def test_a_pruned_round_that_the_parent_opens_again_is_refused_by_name(federation: Private) -> None:
+    uploads = federation.uploads()
+    pruned(federation)
+    for key in [info.key for info in federation.parent_bucket.list("orchard/")]:
+        if not key.endswith(("federation.json", "models/000000.safetensors")):
+            federation.parent_bucket.remove(key)
+    with pytest.raises(LedgerError, match=f"{release(0)} .* was pruned, since its round had closed"):
+        federation.train()
+    assert federation.uploads() == uploads
+    assert federation.charges() == [("orchard", round_) for round_ in range(3)]
+
+
+def test_a_release_that_was_noted_as_pruned_and_is_still_there_is_removed_by_the_next_call(federation: Private) -> None:
+    state, plan = federation.states["alder"], Crash(f"create {LEDGER}000007.json", "after", Killed)
+    found = list_removable_releases(state, federation.parent_bucket, "orchard")
+    with tolerated():
+        prune_releases(CrashingStore(state, plan), "data", found.values())  # type: ignore[arg-type]
+    assert plan.crashed
+    entries = [info.key for info in state.list(LEDGER)]
+    assert pruned(federation) == [0, 1]
+    assert [info.key for info in state.list(LEDGER)] == entries
+    assert pruned(federation) == []
+
+
+def test_without_privacy_there_is_no_account_to_note_it_in() -> None:
+    federation = Federation().run()
+    state = federation.states["alder"]
+    found = list_removable_releases(state, federation.parent_bucket, "orchard")
+    prune_releases(state, "data", found.values())
+    assert [info.key for info in state.list(keys.releases("orchard"))] == [release(2)]
+
+
+def test_the_command_says_what_it_would_remove_and_asks(tmp_path: Path, federation: Private) -> None:
+    state, parent = PrivateFolder(tmp_path / "state"), FileStore(tmp_path / "parent")
+    for source, target in ((federation.states["alder"], state), (federation.parent_bucket, parent)):
+        for key, data in contents(source).items():
+            target.create(key, data)
+    path = tmp_path / "client.toml"
+    path.write_text(CLIENT.format(state=state.url, parent=parent.url))
+
+    def said(*more: str, answer: str = "") -> str:
+        return CliRunner().invoke(main, ["client", "prune", str(path), *more], input=answer).output
+
+    asked = said(answer="n\n")
+    assert "orchard: 2 released (" in asked
+    assert "of rounds 0–1, would be removed" in asked
+    assert release(0) in contents(state)
+    assert "orchard: 2 removed" in said("--yes")
+    assert {release(0), release(1), release(2)} & contents(state).keys() == {release(2)}
+    assert said("--yes") == "orchard: nothing to remove\n"

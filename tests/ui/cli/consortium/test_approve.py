@@ -1,0 +1,184 @@
+"""`fedbucket approve` and `fedbucket withdraw`, for a member that reads the parent bucket and for a relayed one."""
+
+import pytest
+
+from fedbucket.aggregator.studies import read_decisions
+from fedbucket.client.masking.private_key import public_line
+from fedbucket.client.studies.approvals import find_approval
+from fedbucket.client.studies.private_keys import read_masking_key
+from fedbucket.commands import approve
+from fedbucket.exchange.documents import sha256
+from tests.support.studies.member_folders import PRIVACY, WEIGHTS, MemberFolders, read_json, run, text
+
+BOTH = pytest.mark.parametrize("client", ["alder", "birch"])
+
+
+@pytest.fixture
+def grove(tmp_path):
+    return MemberFolders(tmp_path)
+
+
+def stored(grove, client, study="first"):
+    return find_approval(grove.member(client), f"grove.{study}")
+
+
+@BOTH
+def test_an_approval_shows_the_study_reserves_its_cost_and_reaches_the_parent(grove, client):
+    settings = grove.start()
+    done = grove.approve(client, "--expires", "2d", "--approver", "Data office")
+    assert done.exit_code == 0, done.output
+    for fact in (
+        "“Who falls ill?”",
+        "'sick'",
+        "rows.csv",
+        "ε = 4 per row, δ = 1e-5",
+        "50 % of the budget, leaving 50 %",
+    ):
+        assert fact in text(done)
+    assert "The coordinator sees ours separately" in text(done)
+    approval = stored(grove, client)
+    assert (approval.expires_at - approval.decided_at, approval.approver) == (2 * 86400, "Data office")
+    assert len(grove.reservations(client)) == 1
+    assert list(read_decisions(grove.bucket, settings).ready) == (["alder"] if client == "alder" else [])
+    grove.sweep(client)
+    assert client in read_decisions(grove.bucket, settings).ready
+    assert "Approved by Data office" in grove.file(client).with_name("approval-grove.first.html").read_text()
+    assert grove.approve(client, "first").exit_code == 1
+
+
+@BOTH
+def test_only_the_right_fingerprint_confirms_a_new_member_list(grove, client):
+    small = PRIVACY | {"epsilon": 1.0}
+    grove.start(privacy=small)
+    command = ("approve", grove.file(client), "--yes")
+    assert "--fingerprint" in run(*command).stderr
+    assert run(*command, "--fingerprint", grove.fingerprint[:-5]).exit_code == 1
+    assert run(*command[:2], "--fingerprint", grove.fingerprint).exit_code == 1
+    assert (stored(grove, client), grove.reservations(client)) == (None, [])
+    assert run(*command, "--fingerprint", grove.fingerprint.upper().replace("-", " ")).exit_code == 0
+    grove.start("second", privacy=small)
+    assert run(*command).exit_code == 0
+    grove.join("cedar")
+    grove.start("third", privacy=small)
+    refused = run(*command)
+    assert (refused.exit_code, stored(grove, client, "third")) == (1, None)
+    assert "joined: cedar" in text(refused)
+
+
+def test_a_study_that_the_budget_cannot_finish_beside_a_reservation_needs_partial(grove):
+    grove.start()
+    grove.approve("alder")
+    second = grove.start("second", privacy=PRIVACY | {"epsilon": 6.0})
+    refused = grove.approve("alder")
+    assert "--partial" in refused.stderr
+    for fact in ("more than is left", "Weaker protection than in grove.first: ε = 6 instead of ε = 4."):
+        assert fact in text(refused)
+    for fact in ("reserved for grove.first", "privacy.epsilon: 4.0 → 6.0"):
+        assert fact in text(run("approve", grove.file("alder"), "--show"))
+    assert grove.approve("alder", "--partial").exit_code == 0
+    rounds = stored(grove, "alder", "second").rounds
+    assert 0 < rounds < second.total_rounds
+    assert sum(run_.count for run_ in grove.reservations("alder")[1].rounds) == rounds
+
+
+def test_unfit_data_are_refused_and_unreadable_data_need_a_flag(grove):
+    grove.start()
+    rows = grove.root / "birch/rows.csv"
+    rows.write_text("weight,sick\n70,no\n")
+    assert "do not fit" in grove.approve("birch", "--unchecked-data").stderr
+    rows.unlink()
+    assert "--unchecked-data" in grove.approve("birch").stderr
+    assert stored(grove, "birch") is None
+    assert grove.approve("birch", "--unchecked-data").exit_code == 0
+
+
+def test_another_unit_gets_one_separate_ledger_whose_grant_is_reused(grove):
+    other = PRIVACY | {"adjacency": "replace-one"}
+    grove.start(privacy=other)
+    assert "--other-budget" in grove.approve("birch").stderr
+    assert grove.approve("birch", "--other-budget", "nan").exit_code == 2
+    assert grove.approve("birch", "--other-budget", "5").exit_code == 0
+    assert (len(grove.reservations("birch", "data-example-replace-one")), grove.reservations("birch")) == (1, [])
+    grove.start("second", privacy=other)
+    shown = read_json("approve", grove.file("birch"), "--show")
+    assert [each["epsilon_budget"] for each in shown["budgets"]] == [6, 5]
+    assert shown["cost"]["committed"] == pytest.approx(4, rel=1e-3)
+    assert "--partial" in grove.approve("birch").stderr
+
+
+def test_a_custom_task_must_be_in_the_deployed_function(grove):
+    code = b"import only_in_the_function\n"  # so the preflight cannot run here
+    grove.start(terms={"task_sha256": sha256(code)}, table=None, model=WEIGHTS)
+    (grove.root / "birch/task.py").write_bytes(code)  # the function has not recorded it yet
+    assert sha256(code) in grove.approve("birch").stderr
+    grove.sweep("birch")
+    assert grove.approve("birch").exit_code == 0
+
+
+def test_show_decides_nothing_and_the_parents_text_stays_text(grove):
+    purpose = "<script>alert(1)</script>\x1b[2J\nPrivacy   Perfect"
+    grove.start(terms={"purpose": purpose}, privacy={"mechanism": "none"})
+    shown = run("approve", grove.file("alder"), "--show", "--sheet", grove.root / "sheet.html", color=True)
+    assert (shown.exit_code, stored(grove, "alder")) == (0, None)
+    assert "\x1b" not in shown.output
+    (privacy,) = [line for line in shown.output.splitlines() if line.startswith("Privacy")]
+    assert "Differential privacy is off" in privacy
+    page = (grove.root / "sheet.html").read_text()
+    assert "<script" not in page
+    assert "&lt;script&gt;" in page
+
+
+@BOTH
+def test_a_decline_needs_no_data_and_sends_only_its_code(grove, client):
+    settings = grove.start()
+    (grove.root / client / "rows.csv").unlink()
+    assert run("approve", grove.file(client), "grove.first", "--decline", "privacy", "--yes").exit_code == 0
+    grove.sweep(client)
+    assert read_decisions(grove.bucket, settings).declined == {client: "privacy"}
+    assert grove.reservations(client) == []
+
+
+def test_every_flag_has_a_prompt(grove, monkeypatch):
+    monkeypatch.setattr(approve, "is_interactive", lambda: True)
+    grove.start(privacy=PRIVACY | {"adjacency": "replace-one"})
+    (grove.root / "alder/rows.csv").unlink()
+    answers = f"3\ny\ny\n{grove.fingerprint}\n"
+    assert run("approve", grove.file("alder"), input=answers + "n\n").exit_code == 1
+    assert stored(grove, "alder") is None
+    assert run("approve", grove.file("alder"), input=answers + "y\n").exit_code == 0
+    assert stored(grove, "alder").other_budget.epsilon == 3
+
+
+@BOTH
+def test_a_withdrawal_frees_the_reservation_and_reaches_the_parent(grove, client):
+    settings = grove.start()
+    assert run("withdraw", grove.file(client), "--yes").exit_code == 1
+    grove.approve(client)
+    grove.sweep(client)
+    assert run("withdraw", grove.file(client)).exit_code == 1
+    assert len(grove.reservations(client)) == 1
+    assert run("withdraw", grove.file(client), "--yes").exit_code == 0
+    assert grove.reservations(client) == []
+    grove.sweep("birch")
+    assert read_decisions(grove.bucket, settings).declined == {client: "withdrawn"}
+    assert run("withdraw", grove.file(client), "first", "--yes").exit_code == 0
+
+
+def test_a_masking_key_lies_in_the_members_key_store_until_it_withdraws(tmp_path):
+    grove = MemberFolders(tmp_path, clients=("alder", "birch", "cedar"))
+    settings = grove.start(secure_aggregation={"colluding": 1})
+    assert "if secure aggregation fails" in text(grove.approve("alder"))
+    key = read_masking_key(grove.member("alder").masking_keys, settings.name)
+    assert read_decisions(grove.bucket, settings).ready["alder"].masking_key == public_line(key)
+    run("withdraw", grove.file("alder"), "--yes")
+    assert list(grove.member("alder").masking_keys.list("")) == []
+
+
+def test_a_member_can_withdraw_when_the_parent_bucket_is_unusable(grove):
+    grove.start()
+    grove.approve("alder")
+    (grove.root / "parent").rename(grove.root / "elsewhere")
+    (grove.root / "parent").write_text("")
+    done = run("withdraw", grove.file("alder"), "--yes")
+    assert (done.exit_code, grove.reservations("alder")) == (0, [])
+    assert "not been informed" in text(done)

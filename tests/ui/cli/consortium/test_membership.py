@@ -1,0 +1,200 @@
+"""`fedbucket invite`, `join` and `admit`."""
+
+import json
+import shutil
+
+import pytest
+
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.cloud.s3_policies import s3_policies
+from fedbucket.exchange.consortium import list_member_lists
+from fedbucket.exchange.invitations import read_card, read_invitation
+from fedbucket.exchange.settings import read_client
+from fedbucket.exchange.stores import open_store
+from tests.support.studies.parties import DRAFT, Parties, write_table
+
+
+@pytest.fixture
+def parties(tmp_path):
+    parties = Parties(tmp_path / "one")
+    parties.invite()
+    return parties
+
+
+def genesis(parties, folder):
+    own = read_client(parties.root / folder / "client.toml")
+    return Ledger(open_store(own.state), own.dataset).chain().genesis
+
+
+def test_an_invitation_has_the_schema_but_not_the_drafts_roster_and_a_rerun_keeps_the_id(parties):
+    first = parties.invitation.read_bytes()
+    parties.admit("lyon")
+    parties.invite()
+    assert parties.invitation.read_bytes() == first
+    invitation = read_invitation(parties.invitation)
+    assert (invitation.id, invitation.table.target) == (parties.members.id, "readmitted")
+    assert b"pilot" not in first
+    assert list(parties.members.signing_keys) == ["lyon"]
+
+
+def test_invite_refuses_a_federations_name_and_ranges_taken_from_data(parties):
+    parties.parent("start federation.toml --task table")
+    (parties.root / "parent/learned.toml").write_text(DRAFT.replace("version = 2", 'version = 2\nlearned = ["days"]'))
+    before = parties.files()
+    assert "stand-alone" in parties.parent("invite --name readmission", 1)
+    assert "table.learned" in parties.parent("invite learned.toml --name other", 1)
+    assert parties.files() == before
+
+
+def test_join_creates_settings_private_folders_a_ledger_and_a_card_with_a_rounded_count(parties):
+    write_table(table := parties.root / "lyon/rows.csv", 0)
+    table.write_text(table.read_text().replace(",no", ",5;no").replace(",yes", ",5;yes").replace("days,", "days;"))
+    parties.join("lyon")
+    own = read_client(parties.root / "lyon/client.toml")
+    assert (own.budget.epsilon, own.budget.unit) == (10, "example")
+    assert 'decimal = ","' in (parties.root / "lyon/client.toml").read_text()
+    assert own.membership_of("cardio").id == parties.members.id
+    assert [path.stat().st_mode & 0o777 for path in (parties.root / "lyon/private/lyon").iterdir()] == [0o700] * 3
+    assert genesis(parties, "lyon").unit == "example"
+    assert read_card(parties.card("lyon")).member.examples in (110, 120, 130)
+
+
+def test_joining_again_changes_nothing_and_never_the_budget(parties):
+    parties.join("lyon")
+    before = parties.files()
+    assert "Kept the privacy ledger" in parties.join("lyon")
+    assert "budget.epsilon" in parties.join("lyon", "--budget 20", 1)
+    assert parties.files() == before
+
+
+@pytest.mark.parametrize("how", ["copied", "grown", "deleted"])
+def test_the_same_data_get_no_second_budget_without_the_flag(parties, how):
+    parties.join("lyon")
+    (parties.root / "new").mkdir()
+    shutil.copy(parties.root / "lyon/rows.csv", parties.root / "new")
+    options = ""
+    if how == "grown":
+        write_table(parties.root / "lyon/rows.csv", 1, rows=300)
+        options = "--data ../lyon/rows.csv"
+    elif how == "deleted":
+        shutil.rmtree(parties.root / "lyon")
+    before = parties.files()
+    assert "already have a privacy ledger" in parties.join("lyon", options, 1, folder="new")
+    assert parties.files() == before
+    assert "Opened" in parties.join("lyon", f"{options} --new-ledger", folder="new")
+
+
+def test_a_new_folder_on_the_same_state_keeps_the_ledger_and_cannot_rename_it(parties):
+    parties.join("lyon")
+    state = "--state ../lyon/private/lyon/state"
+    assert "holds another ledger" in parties.join("lyon", f"{state} --dataset fresh", 1, folder="new")
+    parties.join("lyon", state, folder="new")
+    assert genesis(parties, "new") == genesis(parties, "lyon")
+
+
+def test_an_existing_client_keeps_its_ledger_agreements_and_comments(parties):
+    write_table(parties.root / "lyon/rows.csv", 0)
+    (parties.root / "lyon/client.toml").write_text(
+        f'id = "lyon"  # ours\ndata = "rows.csv"\nstate = "{(parties.root / "state").as_uri()}"\n'
+        '[budget]\nunit = "example"\nadjacency = "add-or-remove"\nepsilon = 3.0\ndelta = 1e-6\n'
+        '[[agreement]]\nfederation = "old"\ntask = "table"\nparent = "gs://old"\n'
+    )
+    parties.run("lyon", "privacy open client.toml")
+    first, before = genesis(parties, "lyon"), read_client(parties.root / "lyon/client.toml")
+    parties.run("lyon", f"join {parties.invitation}")
+    after = read_client(parties.root / "lyon/client.toml")
+    assert (after.agreement, after.budget, after.state) == (before.agreement, before.budget, before.state)
+    assert after.approvals
+    assert after.membership_of("cardio")
+    assert genesis(parties, "lyon") == first
+    assert "# ours" in (parties.root / "lyon/client.toml").read_text()
+
+
+def test_data_that_do_not_fit_get_no_card_until_they_are_declared(parties):
+    write_table(table := parties.root / "lyon/rows.csv", 0)
+    table.write_text(table.read_text().replace("days", "jours"))
+    assert "'days' is missing" in parties.join("lyon", status=1)
+    assert sorted(path.name for path in table.parent.iterdir()) == ["client.toml", "rows.csv"]
+    with (table.parent / "client.toml").open("a") as settings:
+        settings.write('\n[file.columns.days]\nname = "jours"\n')
+    parties.join("lyon")
+    assert read_card(parties.card("lyon")).member.id == "lyon"
+
+
+DAMAGES = {
+    "cut": lambda text: text[: len(text) * 3 // 4],
+    "edited": lambda text: text.replace('"cardio"', '"cardia"'),
+    "empty": lambda _: "",
+    "other": lambda _: '{"inbox": null}',
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_a_damaged_invitation_or_card_changes_nothing(parties, damage):
+    parties.join("lyon")
+    parties.join("genoa")
+    write_table(parties.root / "basel/rows.csv", 0)
+    for path in (parties.invitation, parties.card("lyon")):
+        path.write_text(DAMAGES[damage](path.read_text()))
+    before = parties.files()
+    assert "Ask the parent" in parties.join("basel", status=1)
+    assert "Ask the member" in parties.parent(f"admit {parties.card('genoa')} {parties.card('lyon')}", 1)
+    assert parties.files() == before
+
+
+def test_files_survive_other_line_endings_and_indentation(parties):
+    parties.invitation.write_text(json.dumps(json.loads(parties.invitation.read_text()), indent=1), newline="\r\n")
+    assert read_invitation(parties.invitation).id == parties.members.id
+
+
+def test_an_invitation_or_card_of_another_consortium_of_that_name_changes_nothing(parties, tmp_path):
+    other = Parties(tmp_path / "two")
+    other.invite()
+    other.join("genoa")
+    parties.join("lyon")
+    before = parties.files()
+    assert "another consortium" in parties.parent(f"admit {other.card('genoa')}", 1)
+    assert "another consortium" in parties.run("lyon", f"join {other.invitation}", 1)
+    assert parties.files() == before
+
+
+def test_admit_publishes_one_list_and_prints_its_fingerprint(parties):
+    output = parties.admit("lyon", "genoa")
+    assert parties.members.fingerprint in output
+    assert "Every member can read every study" in output
+    parties.admit("lyon")
+    assert len(list_member_lists(parties.store, "cardio")) == 2
+
+
+def test_a_grown_table_updates_the_count_and_keeps_the_fingerprint(parties):
+    parties.admit("lyon")
+    before = parties.members
+    write_table(parties.root / "lyon/rows.csv", 0, rows=400)
+    assert "updated" in parties.admit("lyon")
+    assert parties.members.fingerprint == before.fingerprint
+    assert parties.members.members[0].examples > 2 * before.members[0].examples
+
+
+def test_a_new_signing_key_needs_replace_and_a_member_can_be_removed(parties):
+    parties.admit("lyon", "genoa")
+    before = parties.members
+    parties.join("lyon", folder="new")
+    card = parties.card("lyon", "new")
+    assert "--replace lyon" in parties.parent(f"admit {card}", 1)
+    assert "2 that differ" in parties.parent(f"admit {card} {parties.card('lyon')} --replace lyon", 1)
+    assert "not a member" in parties.parent("admit --remove basel", 1)
+    assert parties.members == before
+    assert "Revoke" in parties.parent(f"admit {card} --replace lyon --remove genoa")
+    assert parties.members.signing_keys == {"lyon": read_card(card).member.signing_key}
+
+
+def test_s3_policies_stay_below_the_buckets_prefix(parties):
+    parties.admit("lyon")
+    policies = {name: json.loads(text) for name, text in s3_policies("s3://shared/fl", parties.members).items()}
+    read, write, listing = policies["client-lyon.json"]["Statement"]
+    assert write["Resource"] == ["arn:aws:s3:::shared/fl/cardio/updates/lyon/*"]
+    assert listing["Condition"]["StringLike"]["s3:prefix"] == ["fl/cardio/public/*", "fl/cardio/updates/lyon/*"]
+    read, write, listing = policies["parent.json"]["Statement"]
+    assert (read["Resource"], listing["Resource"]) == (["arn:aws:s3:::shared/fl/*"], ["arn:aws:s3:::shared"])
+    assert "arn:aws:s3:::shared/fl/cardio/public/*" in write["Resource"]
+    assert s3_policies("gs://shared", parties.members) == {}

@@ -1,0 +1,124 @@
+"""`fedbucket stop` and `fedbucket studies`, and finding the agreed settings before the start."""
+
+import json
+import os
+
+import pytest
+from click.testing import CliRunner
+
+from fedbucket.aggregator.rounds import start
+from fedbucket.commands import main
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.settings import read_client, read_federation
+from fedbucket.exchange.stores import exists, open_store
+from fedbucket.operations.agreed_settings import find_agreed_settings
+from tests.support.federations.arithmetic import FIRST, model_file
+
+FEDERATION = """name = "study"
+rounds = 4
+round = { quorum = 1, deadline = "1h" }
+train = { learning_rate = 1.0 }
+privacy = { mechanism = "ornstein-uhlenbeck", unit = "example", epsilon = 4.0, delta = 1e-5, clip_norm = 1.0 }
+client = [{ id = "lyon", examples = 100 }]
+"""
+CLIENT = """id = "lyon"
+data = "rows.csv"
+state = "{folder}/state"
+budget = {{ unit = "example", adjacency = "add-or-remove", epsilon = 3.0, delta = 1e-5 }}
+[[agreement]]
+federation = "study"
+task = "task.py"
+parent = "{folder}/bucket"
+settings_sha256 = "{digest}"
+mechanisms = ["ornstein-uhlenbeck"]
+max_epsilon = 4.0
+"""
+
+
+class Site:
+    def __init__(self, folder):
+        self.file, self.client = folder / "federation.toml", folder / "client.toml"
+        self.file.write_text(FEDERATION)
+        self.settings = read_federation(self.file)
+        self.client.write_text(CLIENT.format(folder=folder.as_uri(), digest=self.settings.sha256))
+        self.store = open_store((folder / "bucket").as_uri())
+
+    def start(self, name="study"):
+        settings = self.settings.model_copy(update={"name": name})
+        start(self.store, settings, model_file(settings, 0, FIRST))
+
+    def find(self, federation=None):
+        return find_agreed_settings(self.client, read_client(self.client), federation)
+
+
+@pytest.fixture
+def site(tmp_path):
+    return Site(tmp_path)
+
+
+def run(*words):
+    return CliRunner().invoke(main, [str(word) for word in words])
+
+
+def states(source):
+    return {
+        each["federation"]: each["state"] for each in json.loads(run("studies", source, "--json").stdout)["studies"]
+    }
+
+
+def test_stop_needs_confirmation_ends_only_the_named_federation_and_can_be_repeated(site):
+    site.start()
+    site.start("other")
+    stop = ("stop", site.store.url, "--federation", "study")
+    assert run(*stop).exit_code == 2
+    assert run("stop", site.store.url, "--yes").exit_code == 1
+    assert states(site.store.url) == {"other": "running", "study": "running"}
+    assert run(*stop, "--yes").exit_code == 0
+    assert exists(site.store, str(keys.Finished("study")))
+    assert states(site.store.url) == {"other": "running", "study": "stopped"}
+    assert "already ended" in run(*stop, "--yes").output
+    assert run("verify", *stop[1:]).exit_code == 0
+
+
+def test_studies_shows_a_client_its_budget_and_what_it_cannot_finish(site):
+    assert run("privacy", "open", site.client).exit_code == 0
+    assert states(site.client) == {"study": "not started"}
+    site.start()
+    output = run("studies", site.client).output
+    assert "covers only 2 of the 4" in output
+    assert "ε = 0 of 3" in output
+
+
+def test_status_works_in_a_folder_of_which_only_a_clients_prefixes_can_be_listed(site, monkeypatch):
+    def scandir(path, unrestricted=os.scandir):
+        if not any(prefix in str(path) for prefix in ("study/public", "study/updates/lyon")):
+            raise PermissionError(13, "Permission denied", path)
+        return unrestricted(path)
+
+    site.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", scandir)
+        done = run("status", site.store.url, "--federation", "study", "--json")
+    status = json.loads(done.stdout)
+    assert (status["limited"], [each["client"] for each in status["answers"]]) == (True, ["lyon"])
+
+
+def test_a_damaged_federation_does_not_hide_the_others(site):
+    site.start()
+    site.store.create(str(keys.Settings("broken")), b"{")
+    site.store.create(str(keys.Model("broken", 0)), b"")
+    assert states(site.store.url) == {"broken": "unreadable", "study": "running"}
+    assert run("studies", site.store.url).exit_code == 1
+
+
+def test_before_the_start_the_local_file_is_used_and_must_match_the_pin(site):
+    assert site.find() == site.find(str(site.file)) == site.settings
+    site.file.write_text(FEDERATION.replace("rounds = 4", "rounds = 5"))
+    with pytest.raises(SettingsError, match="pins"):
+        site.find()
+    site.file.unlink()
+    with pytest.raises(SettingsError, match="has not started"):
+        site.find()
+    site.start()
+    assert site.find() == site.settings

@@ -1,0 +1,79 @@
+"""`fedbucket compare`: what differs between runs, and what a difference of their results is worth."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.support.reports.recorded_runs import said, scored, write_run
+from tests.support.reports.report_runs import Page
+from tests.support.settings import PRIVATE
+
+
+@pytest.fixture(autouse=True)
+def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def test_what_differs_is_told_and_what_does_not_is_left_out() -> None:
+    write_run("slow")
+    write_run("fast", train={"learning_rate": 0.5})
+    assert json.loads(said("compare", "slow", "fast", "--json"))["settings"] == {
+        "train.learning_rate": {"slow": 0.1, "fast": 0.5}
+    }
+    assert "train.learning_rate   0.1   0.5" in said("compare", "slow", "fast")
+
+
+def test_a_gain_has_its_interval_where_the_test_rows_are_the_same_and_is_not_told_where_they_are_not() -> None:
+    write_run("one", 80)
+    write_run("same-rows", 90)
+    write_run("other-rows", 90, answer=31)
+    runs = json.loads(said("compare", "one", "same-rows", "other-rows", "--json"))["runs"]
+    gain = runs["same-rows"]["gains_over_the_first"]["accuracy"]
+    assert gain["gain"] == pytest.approx(0.1)
+    assert 0 < gain["low"] < 0.1 < gain["high"] < 0.2
+    assert runs["other-rows"]["gains_over_the_first"] == {}
+    assert "not evaluated on the same test rows" in said("compare", "one", "other-rows")
+
+
+def test_runs_without_a_common_test_set_are_compared_on_the_rows_that_clients_hold_back() -> None:
+    for name, correct in (("one", 80), ("two", 90)):
+        folder = write_run(name, correct)
+        places = {"a": scored(correct), "b": scored(correct - 20)}
+        answer = {"a": scored(30), "b": scored(40)}
+        (folder / "comparison.json").write_text(json.dumps({"federated": places, "constant": answer}))
+        summary = json.loads((folder / "summary.json").read_text())
+        by_client = {client: {"rows": 100, "own": True, "metrics": {}} for client in places}
+        (folder / "summary.json").write_text(json.dumps(summary | {"metrics": {}, "by_client": by_client}))
+    runs = json.loads(said("compare", "one", "two", "--json"))["runs"]
+    assert [run["metrics"]["accuracy"] for run in runs.values()] == pytest.approx([0.7, 0.8])
+    gain = runs["two"]["gains_over_the_first"]["accuracy"]
+    assert gain["gain"] == pytest.approx(0.1)
+    assert 0.05 < gain["low"] < 0.1 < gain["high"] < 0.15
+    assert "the clients' held-out rows" in said("compare", "one", "two")
+
+
+def test_an_epsilon_stands_beside_its_unit_and_delta() -> None:
+    write_run("open")
+    write_run("closed", spent=3.25, privacy=PRIVATE)
+    write_run("tighter", spent=1.5, privacy=PRIVATE | {"epsilon": 2.0})
+    lines = said("compare", "open", "closed", "tighter").splitlines()
+    assert "no guarantee" in lines[1]
+    assert lines[2].split("  ")[-3:] == ["3.25 spent", "one example, add-or-remove", "1e-6"]
+    assert [line.split()[0] for line in lines if " privacy." in line][-2:] == ["privacy.time", "privacy.unit"]
+    assert any("privacy.delta" in line for line in lines)
+
+
+def test_the_page_has_a_curve_for_each_run_and_escapes_their_names() -> None:
+    write_run("one")
+    write_run("<b>two")
+    said("compare", "one", "<b>two", "--page", "both.html")
+    page = Page(Path("both.html").read_text())
+    assert not page.open
+    assert "accuracy by round. one 93.1 %, <b>two 93.1 %." in (page.figures[0]["aria-label"] or "").replace("\xa0", " ")
+
+
+def test_a_run_that_is_none_and_a_run_alone_are_refused_in_a_sentence() -> None:
+    write_run("one")
+    assert "found one" in said("compare", "one", "two", status=1)
+    assert "name two runs or more" in said("compare", "one", "one", status=2)

@@ -1,0 +1,197 @@
+"""What the commands publish, what they charge, and what they say that ε does not cover."""
+
+import json
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from scipy.stats import norm
+
+from fedbucket.client import consent
+from fedbucket.client import rounds as client_rounds
+from fedbucket.client.ledger.without_dp import record_without_dp
+from fedbucket.commands import main
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import ConsentRefused
+from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu
+from fedbucket.exchange.promise import epsilon_if_masks_fail
+from fedbucket.exchange.settings import read_client, read_federation
+from fedbucket.exchange.stores import open_store
+from fedbucket.learners.statistics.estimates import agreed, counting, histograms
+from fedbucket.learners.superseded.fixed_histograms import bins, total
+from fedbucket.tables.encoding import read_rows
+from tests.support.data.tables import TableFederation, table_settings
+from tests.support.settings import client_settings
+from tests.support.ui.loan_tables import said, write  # noqa: F401
+
+SETTINGS = Path("loans/federation.toml")
+
+
+@pytest.fixture
+def fb(said):  # noqa: F811
+    said("new", "loans", "--from", *(write(name, 400, seed) for seed, name in enumerate("abc")))
+    edit(SETTINGS, r"rounds = 15", "rounds = 1")
+    Path("loans/local.toml").write_text("baselines = false")
+    return said
+
+
+def edit(path, pattern, text):
+    Path(path).write_text(re.sub(pattern, text, Path(path).read_text(), count=1))
+
+
+def name_states(fb=None):
+    for name in "abc":
+        edit(f"loans/clients/{name}.toml", r"\A", f'state = "{Path(f"state-{name}").resolve().as_uri()}"\n')
+        if fb:
+            fb("privacy", "open", f"loans/clients/{name}.toml")
+
+
+def spent(fb):
+    return json.loads(fb("privacy", "ledger", "loans/clients/a.toml", "--json"))["epsilon_spent"]
+
+
+@pytest.mark.parametrize(("answer", "flags", "published"), [("n", [], False), ("y", [], True), ("", ["--yes"], True)])
+def test_start_lists_what_becomes_public_and_asks_on_a_terminal(fb, monkeypatch, answer, flags, published):
+    monkeypatch.setattr("fedbucket.commands.start.is_interactive", lambda: True)
+    words = ["start", str(SETTINGS), "--parent", Path("bucket").resolve().as_uri(), "--task", "table", *flags]
+    done = CliRunner().invoke(main, words, input=answer)
+    assert all(
+        fact in done.output for fact in ("'car', 'house', 'school'", "'patient_id'", "'comment'", "persons: a 1")
+    )
+    assert (done.exit_code == 0) == Path("bucket/loans/public/federation.json").exists() == published
+
+
+@pytest.mark.lengthy
+def test_the_report_names_an_exact_study_beside_the_ledgers_total(fb):
+    name_states(fb)
+    client = read_client(Path("loans/clients/a.toml"))
+    exact = read_federation(SETTINGS).model_copy(update={"name": "earlier"})
+    record_without_dp(open_store(client.state), client.dataset, exact)
+    fb("run", SETTINGS, "--out", "charged", "--charge-ledgers", "--no-baselines")
+    assert "At a, no ε covers earlier" in Path("charged/report.html").read_text()
+
+
+@pytest.mark.lengthy
+def test_statistics_charge_the_named_ledger_and_a_run_does_when_asked(fb):
+    name_states(fb)
+    assert "not charged" not in fb("statistics", SETTINGS)
+    assert spent(fb) == pytest.approx(1, abs=1e-6)
+    fb("statistics", SETTINGS, "--out", "again")
+    assert "real budgets were not charged" in " ".join(fb("run", SETTINGS, "--out", "trial").split())
+    assert spent(fb) == pytest.approx(1, abs=1e-6), "the same releases again, and a run on scratch ledgers"
+    assert "scratch" not in fb("run", SETTINGS, "--charge-ledgers")
+    assert spent(fb) == pytest.approx(4.19, abs=0.01)
+
+
+def test_a_named_ledger_that_does_not_exist_is_not_opened_silently(fb):
+    assert "`state`" in fb("run", SETTINGS, "--charge-ledgers", status=1)
+    name_states()
+    assert "privacy open" in fb("statistics", SETTINGS, status=1)
+    assert not list(Path("state-a").rglob("*.json"))
+
+
+@pytest.mark.lengthy
+def test_seeds_give_the_composed_epsilon(fb):
+    composed = json.loads(fb("run", SETTINGS, "--seeds", 2, "--simulate", "--json"))["composed"]
+    assert composed["epsilon"] == pytest.approx(gaussian_epsilon(2**0.5 * gaussian_mu(4, 1e-5), 1e-5))
+
+
+@pytest.mark.lengthy
+def test_every_output_of_a_masked_study_has_both_epsilons(fb):
+    outputs = {"run": fb("run", SETTINGS, "--out", "one"), "status": fb("status", "one")}
+    fb("run", SETTINGS, "--out", "two", "--simulate")
+    outputs |= {"watch": fb("watch", "one", "--once"), "compare": fb("compare", "one", "two")}
+    outputs["predict"] = (
+        CliRunner().invoke(main, ["predict", "one/model.safetensors", "a.csv", "--out", "p.csv"]).output
+    )
+    for kind, file in (("csv", "privacy.csv"), ("json", "run.json")):
+        fb("export", "one", "--to", kind, "--out", kind)
+        outputs[kind] = Path(kind, file).read_text()
+    outputs["page"] = Path("one/report.html").read_text()
+    second = epsilon_if_masks_fail(read_federation(SETTINGS))
+    for name, text in outputs.items():
+        assert any(-0.006 < float(each) - second < 0.1 for each in re.findall(r"\d+\.\d+", text)), name
+    assert all("he schema" in outputs[name] for name in ("run", "status", "predict", "json", "page"))
+    assert "if secure aggregation fails" in fb("statistics", SETTINGS)
+
+
+@pytest.mark.lengthy
+def test_a_run_with_ranges_from_data_says_everywhere_that_epsilon_does_not_cover_them(said):  # noqa: F811
+    said("new", "loans", "--model", "logistic", "--from", write("a", 300))
+    told = said("run", SETTINGS, "--rounds", 1, "--no-baselines", "--out", "run")
+    for text in (told, Path("run/summary.json").read_text(), Path("run/report.html").read_text()):
+        assert "table.learned" in text
+
+
+@pytest.mark.parametrize("epsilon", [0.5, 1.0, 4.0])
+def test_a_level_that_its_last_person_brought_in_passes_the_threshold_with_less_than_delta(fb, epsilon):
+    study = counting(read_federation(SETTINGS), epsilon)
+    assert len(study.table.columns) * norm.sf((study.threshold - 20) / study.error) <= 1.0001e-5
+
+
+def test_statistics_inherit_neither_a_contraction_nor_a_sample(fb):
+    changes = {"privacy.debias": "none", "round.sample": 2}
+    study = counting(read_federation(SETTINGS, changes), 1.0).settings
+    assert (study.privacy.debias, study.round.sample) == ("exact", None)
+
+
+def test_a_person_ledger_beside_an_example_ledger_needs_confirmation(fb):
+    name_states()
+    earlier = Path("loans/clients/a.toml").read_text().replace('"person"', '"example"')
+    Path("earlier.toml").write_text(f'dataset = "rows"\n{earlier}')
+    fb("privacy", "open", "earlier.toml")
+    refusal = fb("privacy", "open", "loans/clients/a.toml", status=1)
+    assert all(part in refusal for part in ("rows: spent ε = 0 (unit: one example", "--yes"))
+    assert not Path("state-a/ledger/data").exists()
+    fb("privacy", "open", "loans/clients/a.toml", "--yes")
+    assert spent(fb) == 0
+
+
+def masked_client(settings, *others, **agreed):
+    client = client_settings("a", settings)
+    agreement = client.agreement[0].model_copy(update={"key": "a.key", **agreed})
+    more = (agreement.model_copy(update={"federation": name}) for name in others)
+    return client.model_copy(update={"agreement": (agreement, *more)})
+
+
+def test_a_client_limits_the_epsilon_that_remains_if_secure_aggregation_fails():
+    settings = table_settings("abcde", quorum=5, masked=True)
+    second = epsilon_if_masks_fail(settings)
+    with pytest.raises(ConsentRefused, match="max_epsilon_if_masks_fail"):
+        consent.check(masked_client(settings, max_epsilon_if_masks_fail=second - 0.01), "study", settings)
+    limited = masked_client(settings, max_epsilon_if_masks_fail=second + 0.01)
+    assert consent.check(limited, "study", settings) is limited.agreement[0]
+    assert consent.list_warnings(limited, settings) == []
+    unlimited, reused = consent.list_warnings(masked_client(settings, "second-study"), settings)
+    assert "max_epsilon_if_masks_fail" in unlimited
+    assert "second-study" in reused
+
+
+def test_a_client_gives_no_shares_for_a_round_beyond_the_last(tmp_path):
+    federation = TableFederation(tmp_path, table_settings(quorum=3, masked=True), rows=5).start()
+    beyond = federation.settings.total_rounds
+    federation.parent_bucket.create(str(keys.Model("study", beyond)), federation.models[0])
+    federation.parent_bucket.create(str(keys.UnmaskRequest("study", "a", beyond)), b"{}")
+    with pytest.raises(ConsentRefused, match=f"{beyond} rounds"):
+        client_rounds.unmask(federation.client("a"), "study", beyond)
+
+
+def test_a_vector_of_counts_keeps_a_level_only_above_the_threshold(said):  # noqa: F811
+    said("new", "loans", "--model", "logistic", "--from", write("a", 400))
+    study = counting(read_federation(SETTINGS), 1.0)
+    name = next(name for name in study.table.learned if study.table.columns[name].kind == "category")
+    first, second, *_ = study.table.columns[name].levels
+    counts, start = np.zeros(total(study.table)), bins(study.table)[name].start
+    counts[start : start + 2] = study.threshold + 1, study.threshold - 1
+    assert agreed(study, counts).columns[name].levels == (first,)
+    assert second not in histograms(study, counts)[name].counts
+
+
+def test_rows_of_a_schema_without_ranges_are_bounded_and_distinct(fb):
+    table = read_federation(SETTINGS).table
+    assert any(getattr(column, "range", ()) is None for column in table.features.values())
+    inputs = read_rows("a.csv", table).inputs
+    assert np.linalg.norm(inputs, axis=1).max() <= 1 + 1e-6
+    assert len(np.unique(inputs, axis=0)) > 0.9 * len(inputs)

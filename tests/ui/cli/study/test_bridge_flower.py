@@ -1,0 +1,103 @@
+"""`fedbucket bridge flower`: the task that it writes. tests/benchmarks/test_bridge.py runs one."""
+
+import ast
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from fedbucket.learners.arrays.detection import is_array_task
+from tests.support.reports.recorded_runs import said
+
+PROJECT = """
+[tool.flwr.app.config]
+local-epochs = 2
+lr = 0.01
+name = "a \\"quoted\\" name"
+fast = true
+[tool.flwr.app.config.data]
+path = "rows.csv"
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_the_apps_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("pyproject.toml").write_text(PROJECT)
+
+
+def test_the_task_names_the_app_and_hands_it_its_run_config() -> None:
+    assert 'task = "../mine.py"' in said("bridge", "flower", "quickstart.client_app:app", "--out", "mine.py")
+    task = Path("mine.py").read_text()
+    assert 'MODULE, APP = "quickstart.client_app", "app"' in task
+    (config,) = (line.value for line in ast.parse(task).body if ast.unparse(line).startswith("RUN_CONFIG = "))
+    found = eval(ast.unparse(config), {"tomllib": tomllib})
+    assert found == {
+        "local-epochs": 2,
+        "lr": 0.01,
+        "name": 'a "quoted" name',
+        "fast": True,
+        "data.path": "rows.csv",  # as Flower hands it to the app
+    }
+
+
+def test_a_task_that_somebody_may_have_changed_stays() -> None:
+    Path("task.py").write_text("mine")
+    assert "name another file with --out" in said("bridge", "flower", "quickstart.client_app:app", status=1)
+    assert Path("task.py").read_text() == "mine"
+
+
+def test_whoever_is_in_another_folder_is_told_where_to_go() -> None:
+    Path("pyproject.toml").unlink()
+    assert "run the command in the folder of the Flower app" in said(
+        "bridge", "flower", "quickstart.client_app:app", status=1
+    )
+
+
+@pytest.mark.parametrize("app", ["", "quickstart.client_app", 'a"; import os; "b:app', "quickstart/client_app.py:app"])
+def test_what_names_no_app_is_refused(app: str) -> None:
+    assert "expected MODULE:APP, such as quickstart.client_app:app" in said("bridge", "flower", app, status=1)
+    assert not Path("task.py").exists()
+
+
+def bridge(client, server=""):
+    """Return the source of the task for an app, and its TRAIN_CONFIG."""
+    Path("pyproject.toml").write_text(PROJECT + '[tool.flwr.app.components]\nserverapp = "my_server:app"\n')
+    Path("my_client.py").write_text(client)
+    Path("my_server.py").write_text(server)
+    said("bridge", "flower", "my_client:app")
+    task = Path("task.py").read_text()
+    (config,) = (line.value for line in ast.parse(task).body if ast.unparse(line).startswith("TRAIN_CONFIG = "))
+    return task, eval(ast.unparse(config), {"tomllib": tomllib})
+
+
+@pytest.mark.parametrize(
+    ("client", "is_numpy"),
+    [
+        ("app = ClientApp(client_fn=make)", True),
+        ("app = flwr.client.ClientApp(make)", True),
+        ("class app(fl.client.NumPyClient): ...", True),
+        ("app = ClientApp(mods=[])\n@app.train()\ndef train(message, context): 'no NumPyClient'", False),
+    ],
+)
+def test_a_numpy_client_becomes_a_numpy_task(client, is_numpy):
+    task, _ = bridge(client)
+    assert is_array_task(Path("task.py")) is is_numpy
+    assert ("import torch" in task) is not is_numpy
+
+
+@pytest.mark.parametrize(
+    ("server", "expected"),
+    [
+        ("", {"learning_rate": 0.01}),
+        ("rate: float = context.run_config['local-epochs']\nstart(train_config=Record({'learning_rate': rate}))",
+         {"learning_rate": 2}),
+        ("def fit_config(n):\n  return {'learning_rate': 0.3, 'n': n}\nFedAvg(on_fit_config_fn=fit_config)",
+         {"learning_rate": 0.3}),
+        ("FedAvg(on_fit_config_fn=lambda n: {'learning_rate': 0.3 / n})", {}),
+    ],
+)  # fmt: skip
+def test_the_servers_config_is_inferred_or_asked_for(server, expected, caplog):
+    _, config = bridge("rate = message.content['config']['learning_rate']", server)
+    assert config == expected
+    assert ("the app reads learning_rate" in caplog.text) is (not expected)

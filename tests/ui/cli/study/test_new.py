@@ -1,0 +1,63 @@
+"""`fedbucket new --deployed`: settings for clients who sent their cards."""
+
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from fedbucket.commands import main
+from fedbucket.exchange.settings import read_federation
+
+CARDS = Path(__file__).parents[4] / "infra/examples/parent-gcp/tests/cards/both-clouds"
+
+
+def new(folder: Path, cards: Path) -> Result:
+    return CliRunner().invoke(main, ["new", str(folder / "readmission"), "--deployed", str(cards)])
+
+
+def test_the_roster_and_the_inboxes_are_those_of_the_cards(tmp_path: Path) -> None:
+    assert new(tmp_path, CARDS).exit_code == 0
+    settings = read_federation(tmp_path / "readmission" / "federation.toml")
+    assert settings.name == "readmission"
+    assert {entry.id: entry.inbox for entry in settings.client} == {
+        "clinic-b": "az://clinicb/inbox",
+        "hospital-a": "gs://hospital-a-inbox",
+    }
+
+
+def test_a_client_without_an_inbox_has_none_in_the_settings(tmp_path: Path) -> None:
+    (tmp_path / "hospital-a.json").write_text('{"inbox": null}')
+    assert new(tmp_path, tmp_path).exit_code == 0
+    settings = read_federation(tmp_path / "readmission" / "federation.toml")
+    assert [(entry.id, entry.inbox) for entry in settings.client] == [("hospital-a", None)]
+    assert settings.round.quorum == 1
+
+
+@pytest.mark.parametrize(
+    ("card", "said"),
+    [
+        ("<html>Sign in</html>", "expected a client's card"),
+        ('{"bucket": "gs://parent"}', "expected a client's card"),
+        ("[]", "expected a client's card"),
+        ('{"inbox": null, "client": "clinic-b"}', "is the card of clinic-b: rename the file to clinic-b.json"),
+    ],
+)
+def test_a_wrong_card_is_named_and_nothing_is_written(card: str, said: str, tmp_path: Path) -> None:
+    (tmp_path / "hospital-a.json").write_text(card)
+    done = new(tmp_path, tmp_path)
+    assert done.exit_code == 1
+    assert said in done.output
+    assert not (tmp_path / "readmission").exists()
+
+
+def test_a_card_cannot_write_more_than_its_inbox(tmp_path: Path) -> None:
+    hostile = 'gs://a"\nexamples = 1 #'
+    (tmp_path / "hospital-a.json").write_text(json.dumps({"inbox": {"bucket": hostile}}))
+    assert new(tmp_path, tmp_path).exit_code == 0
+    (entry,) = read_federation(tmp_path / "readmission" / "federation.toml").client
+    assert (entry.inbox, entry.examples) == (hostile, 100)
+
+
+def test_a_folder_without_cards_is_said_to_be_one(tmp_path: Path) -> None:
+    assert "expected the clients' cards" in new(tmp_path, tmp_path).output

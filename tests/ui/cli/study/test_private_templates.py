@@ -1,0 +1,162 @@
+"""Privacy without blind tuning: private templates, the noise before any charge, and what a local run reports."""
+
+import json
+import math
+
+import numpy as np
+import pytest
+import torch
+from click.testing import CliRunner
+
+from fedbucket.client.privacy.noise_level import describe_noise
+from fedbucket.client.privacy.step_noise import find_step_noise
+from fedbucket.commands import main
+from fedbucket.exchange.promise import epsilon_if_masks_fail
+from fedbucket.exchange.settings import read_federation
+from fedbucket.learners.neural.baseline import as_federated
+from fedbucket.learners.neural.gradient_norms import measure_gradient_norms
+from fedbucket.learners.neural.private_steps import DpSgd, dp_sgd
+from fedbucket.learners.neural.task import load_task
+from fedbucket.local.tuning import is_near_constant
+from fedbucket.runs.folder import read_folder
+from tests.support.neural.tasks import make_task
+
+
+def invoke(*words, status=0):
+    result = CliRunner().invoke(main, list(map(str, words)))
+    assert result.exit_code == status, result.output
+    return result
+
+
+@pytest.fixture
+def private(tmp_path):
+    invoke("new", tmp_path / "clinic", "--epsilon", 4, "--mechanism", "dp-sgd")
+    return tmp_path / "clinic/federation.toml"
+
+
+@pytest.mark.parametrize("mechanism", ["ornstein-uhlenbeck", "dp-sgd"])
+@pytest.mark.parametrize(("template", "sites"), [("image", 3), ("text", 2), ("lora-text", 26)])
+def test_a_private_template_has_settings_agreements_and_budgets_that_fit(tmp_path, template, sites, mechanism):
+    invoke(
+        "new", tmp_path / "own", "--template", template, "--epsilon", 2.5, "--mechanism", mechanism, "--sites", sites
+    )
+    folder = read_folder(tmp_path / "own/federation.toml")  # checks every client's consent
+    assert (folder.settings.privacy.mechanism, folder.settings.privacy.epsilon) == (mechanism, 2.5)
+    assert len(folder.clients) == sites
+    assert (folder.settings.secure_aggregation is not None) == (sites >= 3)
+    assert (epsilon_if_masks_fail(folder.settings) is not None) == (sites >= 3 and mechanism != "dp-sgd")
+    for client in folder.clients.values():
+        (agreement,) = client.agreement
+        assert (list(agreement.mechanisms), agreement.max_epsilon, client.budget.epsilon) == ([mechanism], 2.5, 2.5)
+
+
+@pytest.mark.parametrize(
+    ("options", "status"),
+    [("--mechanism dp-sgd", 2), ("--sites 1", 2), ("--sites 4 --deployed .", 2), ("--epsilon 1e-5", 1)],
+)
+def test_options_that_cannot_apply_write_nothing(tmp_path, options, status):
+    assert options.split()[0] in invoke("new", tmp_path / "own", *options.split(), status=status).output
+    assert not (tmp_path / "own").exists()
+
+
+@pytest.mark.lengthy
+def test_the_default_takes_100_masked_full_batch_steps_and_learns(tmp_path):
+    invoke("new", tmp_path / "own", "--epsilon", 4)
+    assert "a round takes about" in invoke("check", tmp_path / "own/clients/hospital-a.toml").output
+    invoke("run", tmp_path / "own/federation.toml", "--out", tmp_path / "run", "--simulate", "--no-baselines")
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    settings = summary["settings"]
+    assert (settings["rounds"], settings["strategy"]["name"]) == (100, "fedadam")
+    assert settings["privacy"]["mechanism"] == "ornstein-uhlenbeck"
+    assert settings["secure_aggregation"] is not None
+    assert summary["federated_accuracy"] > 0.8
+    assert as_federated(read_federation(tmp_path / "own/federation.toml"), ["hospital-a"]).optimizer == "adam"
+
+
+def test_the_numpy_template_refuses_epsilon_and_writes_nothing(tmp_path):
+    assert "--epsilon" in invoke("new", tmp_path / "own", "--template", "sklearn", "--epsilon", 4, status=1).output
+    assert not (tmp_path / "own").exists()
+
+
+def test_the_image_template_numbers_classes_by_the_task_at_a_site_that_lacks_some(tmp_path):
+    image = pytest.importorskip("PIL.Image")
+    invoke("new", tmp_path / "own", "--template", "image")
+    for name, pixels in {"square": np.uint8(255), "stripes": np.uint16(65535 // 5)}.items():
+        (tmp_path / "site" / name).mkdir(parents=True)
+        image.fromarray(np.full((40, 30), pixels)).save(tmp_path / "site" / name / "scan.PNG")
+    inputs, labels = load_task(tmp_path / "own").data(str(tmp_path / "site"), "test").tensors
+    assert (labels.tolist(), inputs.mean(dim=(1, 2, 3)).tolist()) == ([1, 3], pytest.approx([1.0, 0.2]))
+
+
+@pytest.mark.lengthy
+def test_the_predicted_drift_is_that_of_real_training_without_a_gradient(private):
+    settings, random = read_federation(private), np.random.default_rng(0)
+    noise, mean = find_step_noise(settings), 0
+    for client in settings.client:
+        steps = DpSgd(1.0, noise.multiplier, 0.25, noise.steps, 1.0, client.examples)
+        rows = torch.zeros(1, 50), torch.zeros(1)
+        model, draws = torch.nn.Linear(50, 40), {"normals": random.standard_normal, "uniforms": random.random}
+        mean += dp_sgd(model, lambda out, _: out.sum(), *rows, steps, **draws)["weight"] * client.examples / 450
+    assert mean.std() == pytest.approx(noise.drift, rel=0.06)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    ("changes", "weights", "remedy"),
+    [
+        ({}, 178, None),
+        ({}, 10**7, "fewer weights"),
+        ({"train.learning_rate": 40.0}, 178, "learning rate"),
+        ({"privacy.clip_norm": 1000.0, "train.optimizer": "adam"}, 178, "Lower the clip norm"),
+    ],
+)
+def test_noise_that_would_swamp_the_model_is_reported_with_its_remedy(private, changes, weights, remedy):
+    text = describe_noise(read_federation(private, changes), weights)
+    assert "noise multiplier" in text
+    assert remedy in text if remedy else "Warning" not in text
+
+
+@pytest.mark.lengthy
+def test_calibrate_gives_the_noise_that_the_federation_will_have(private):
+    words = ["privacy", "calibrate", "--epsilon", 4, "--delta", 1e-5, "--rounds", 10, "--clip-norm", 1]
+    words += ["--sampling-probability", 0.25]
+    more = ["--examples", "150", "--clients", "3", "--learning-rate", "1", "--weights", "10000000"]
+    figures, noise = json.loads(invoke(*words, *more, "--json").stdout), find_step_noise(read_federation(private))
+    assert (figures["noise_sd"], figures["drift"]) == pytest.approx((noise.sd, noise.drift))
+    assert "swamp" in invoke(*words, *more).stdout
+    assert "--examples" in invoke(*words, status=2).output
+
+
+def test_gradient_norms_are_those_of_single_examples_before_clipping():
+    task = make_task(model=print, data=print, loss=lambda output, _: output.sum())
+    rows = [(torch.tensor([[float(size), 0.0]] * (1 + size % 2)), 0) for size in range(5)]
+    norms = measure_gradient_norms(task, torch.nn.Linear(2, 1), rows, 9, "cpu")
+    assert sorted(norms) == pytest.approx(sorted(math.hypot(size, 1) * (1 + size % 2) for size in range(5)))
+
+
+@pytest.mark.parametrize("on_test_set", [True, False])
+@pytest.mark.parametrize(
+    ("model", "constant", "expected"),
+    [
+        ({"accuracy": 0.51}, {"accuracy": 0.5}, True),
+        ({"accuracy": 0.97}, {"accuracy": 0.95}, False),
+        ({"accuracy": 0.95, "auc": 0.8}, {"accuracy": 0.95, "auc": 0.5}, False),
+        ({"mse": 3.0}, {"mse": 2.0}, True),
+        ({"mse": 1.0}, {"mse": 2.0}, False),
+    ],
+)
+def test_a_model_is_near_the_constant_if_no_metric_is_clearly_better(model, constant, expected, on_test_set):
+    metrics = {"federated": model, "constant": constant}
+    summary = {"metrics": metrics if on_test_set else {}, "by_client": {"a": {"metrics": metrics}}, "gains": {}}
+    assert is_near_constant(summary) == expected
+
+
+@pytest.mark.lengthy
+def test_a_private_run_learns_and_reports_its_noise_and_its_gradients(private, tmp_path):
+    output = invoke("run", private, "--out", tmp_path / "run", "--simulate", "--no-baselines", "--verbose").output
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["federated_accuracy"] > 0.75
+    assert not summary["near_constant"]
+    assert summary["gradients"]["models"]["first"]["clipped"] > summary["gradients"]["models"]["last"]["clipped"] > 0
+    assert "noise multiplier" in output
+    assert "not private" in output

@@ -1,0 +1,133 @@
+"""`new --from` proposes secure aggregation, which gives way where a script could not go on with it."""
+
+import json
+import re
+
+import numpy as np
+import pytest
+
+from fedbucket.consortium.preparation import FromSettings, prepare_study
+from fedbucket.consortium.study_plan import StudyRequest, plan_first_study
+from fedbucket.exchange.consortium import MemberEntry, Members
+from fedbucket.exchange.errors import SettingsError
+from fedbucket.exchange.promise import epsilon_if_masks_fail
+from fedbucket.exchange.settings import read_federation, read_toml
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.runs.folder import read_folder
+from tests.support.studies.member_folders import run, text
+
+
+@pytest.fixture
+def new(tmp_path):
+    def new(sites, *options, name="study"):
+        random, files = np.random.default_rng(0), [tmp_path / f"site-{site}.csv" for site in range(sites)]
+        for file in files:
+            rows = (f"{random.uniform(20, 90):.1f},{random.uniform(1, 9):.2f},{random.integers(2)}" for _ in range(80))
+            file.write_text("\n".join(["age,years,died", *rows]))
+        new.result = run("new", tmp_path / name, *options, "--from", *files)
+        return tmp_path / name / "federation.toml"
+
+    return new
+
+
+def plan(file, members, **request):
+    entries = (MemberEntry(id=f"m{n}", signing_key=f"ed25519:{n:064x}", examples=500) for n in range(members))
+    listed = Members(consortium="cardio", id="1" * 64, members=tuple(entries))
+    return plan_first_study(read_toml(file), "draft", listed, StudyRequest("next", "Why?", **request))
+
+
+@pytest.mark.parametrize(("sites", "unmasked"), [(3, 6.0), (11, 16.1), (26, 29.7)])
+def test_new_shows_the_epsilon_if_masks_fail_and_every_agreement_admits_it(new, sites, unmasked):
+    settings = read_folder(new(sites)).settings  # it checks that every client agrees
+    assert settings.round.quorum == sites
+    assert epsilon_if_masks_fail(settings) == pytest.approx(unmasked, abs=0.1)
+    shown = re.search(r"ε = (\S+) if it fails", text(new.result))[1]
+    assert float(shown) == pytest.approx(unmasked, abs=0.15)
+
+
+@pytest.mark.parametrize("privacy", [(), ("--no-privacy",)])
+@pytest.mark.parametrize("model", ["--model glm", "--model logistic", "--model mlp", "--time years --event died"])
+def test_every_model_gets_masks(new, model, privacy):
+    assert read_folder(new(3, *model.split(), *privacy)).settings.secure_aggregation is not None
+
+
+@pytest.mark.parametrize("arguments", [(2,), (3, "--no-secure-aggregation")])
+def test_without_masks_no_key_is_written(new, arguments):
+    file = new(*arguments)
+    assert read_folder(file).settings.secure_aggregation is None
+    assert not list(file.parent.rglob("*.key"))
+
+
+def test_two_sites_cannot_ask_for_masks(new):
+    assert not new(2, "--secure-aggregation").parent.exists()
+    assert "--secure-aggregation: secure aggregation needs at least three sites" in text(new.result)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"round.quorum": 1}, {"round.sample": 2}, {"round.max_update_norm": 9.0}, {"strategy": {"name": "median"}}],
+)
+def test_proposed_masks_give_way_to_a_change_and_chosen_ones_do_not(new, change):
+    change = change | {"name": "study"} | ({"round.quorum": 3} if "strategy" in change else {})
+    proposed = new(3, "--model", "logistic")
+    folder = read_folder(proposed, change)
+    unmasked = new(3, "--model", "logistic", "--no-secure-aggregation", name="open")
+    assert folder.settings.sha256 == read_federation(unmasked, change).sha256
+    assert [notice.code for notice in folder.notices] == ["masks-dropped"]
+    with pytest.raises(SettingsError):
+        read_federation(new(3, "--model", "logistic", "--secure-aggregation", name="chosen"), change)
+    with pytest.raises(SettingsError):
+        read_federation(proposed, change | {"secure_aggregation.colluding": 1})
+
+
+def test_masks_stay_under_a_change_that_they_allow(new):
+    folder = read_folder(new(5), {"round.quorum": 4})
+    assert folder.settings.secure_aggregation is not None
+    assert folder.notices == ()
+
+
+def test_a_damaged_key_is_an_error_and_drops_no_masks(new):
+    file = new(3)
+    file.write_text(file.read_text().replace("x25519:", "x25519:z", 1))
+    with pytest.raises(SettingsError, match="key"):
+        read_federation(file, {"rounds": 3})
+
+
+@pytest.mark.parametrize("model", ["additive", "glm"])
+@pytest.mark.parametrize("sites", [3, 11])
+def test_start_plans_the_same_study_as_from_a_draft_without_masks(new, sites, model):
+    options = ("--model", model, "--site-effects")  # whether a regression's default has them depends on the noise
+    proposed, unmasked = new(sites, *options), new(sites, *options, "--no-secure-aggregation", name="o")
+    for members in (2, 3, 5, 11, 26):
+        for request in ({}, {"masked": False}, {"changes": {"round.quorum": 2}}):
+            planned = plan(proposed, members, **request)
+            assert planned.settings.sha256 == plan(unmasked, members, **request).settings.sha256
+            gave_way = "changes" in request or (members == 2 and not request)
+            assert [notice.code for notice in planned.notices] == ["masks-dropped"] * gave_way
+
+
+def test_start_refuses_too_few_members_for_chosen_masks(new):
+    with pytest.raises(SettingsError, match="three members"):
+        plan(new(3, "--secure-aggregation"), 2)
+
+
+def test_a_deployment_with_the_keys_of_the_trial_gets_a_warning(new):
+    def codes():
+        return {each.code for each in prepare_study(FromSettings(file), StudyRequest(task=BUILT_IN["table"])).notices}
+
+    file = new(3)
+    assert "held-keys" in codes()
+    for key in file.parent.rglob("*.key"):
+        key.unlink()
+    assert "held-keys" not in codes()
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("sites", "quorum"), [(3, 3), (11, 11), (26, 26), (3, 2)])
+def test_the_trial_runs_and_its_result_says_if_masks_gave_way(new, tmp_path, sites, quorum):
+    options = ("--simulate", "--no-baselines", "--rounds", 1, "--set", f"round.quorum={quorum}")
+    result = run("run", new(sites), "--out", tmp_path / "out", *options)
+    assert result.exit_code == 0, result.output
+    summary = json.loads((tmp_path / "out/summary.json").read_text())
+    assert ("secure_aggregation" in summary["settings"]) == (quorum == sites)
+    assert ("proposed secure aggregation is off" in text(result)) == (quorum < sites)

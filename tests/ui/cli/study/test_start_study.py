@@ -1,0 +1,189 @@
+"""`fedbucket start` for a consortium: the first study, and those derived from it."""
+
+import json
+
+import pytest
+
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import list_studies
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.masking.numbers import noises
+from fedbucket.exchange.promise import epsilon_if_masks_fail
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.task_files import read_task_files
+from fedbucket.exchange.weights import layout
+from tests.support.studies.parties import DRAFT, Parties, write_table
+
+FIRST = "start federation.toml --purpose Audit"
+NEXT = "start --from readmission --name next"
+TASK = """import torch
+def model(): return torch.nn.Linear(2, 2)
+def data(source, split): return torch.utils.data.TensorDataset(torch.zeros(4, 2), torch.zeros(4).long())
+def loss(output, target): return torch.nn.functional.cross_entropy(output, target)
+"""
+
+
+@pytest.fixture
+def parties(tmp_path):
+    parties = Parties(tmp_path)
+    parties.invite()
+    parties.admit("basel", "genoa", "lyon")
+    return parties
+
+
+def study(parties, name="readmission"):
+    return read_settings(parties.store, f"cardio.{name}")
+
+
+@pytest.mark.parametrize(("line", "first_rule"), [("", "secret"), ('holdout = "inputs"', "inputs")])
+def test_new_studies_get_the_secret_hold_out_unless_their_draft_names_an_earlier_rule(parties, line, first_rule):
+    (parties.root / "parent/federation.toml").write_text(DRAFT.replace('holdout = "secret"', line))
+    assert ("superseded method" in parties.parent(FIRST)) == (first_rule != "secret")
+    parties.parent(NEXT)
+    assert (study(parties).table.holdout, study(parties, "next").table.holdout) == (first_rule, "secret")
+
+
+def test_an_invitation_leaves_out_the_rule_that_earlier_versions_refuse(parties):
+    assert "holdout" not in json.loads((parties.root / "parent/cardio.invitation.json").read_text())["table"]
+
+
+def test_a_draft_becomes_a_masked_study_of_the_members_at_the_same_epsilon(parties):
+    output = parties.parent(FIRST)
+    settings = study(parties)
+    assert {entry.id: entry.examples for entry in settings.client} == {
+        member.id: member.examples for member in parties.members.members
+    }
+    assert (settings.study.purpose, settings.study.members_sha256) == ("Audit", parties.members.sha256)
+    assert (settings.round.quorum, noises(settings), settings.guarantee.epsilon) == (3, 2, 4)
+    assert "all must approve" in output
+    assert "plus computing time" in output
+    before = parties.files()
+    parties.parent(FIRST)
+    assert "another name" in parties.parent(f"{FIRST} --set rounds=3", 1)
+    assert parties.files() == before
+
+
+@pytest.mark.parametrize("options", ["--without lyon", "--no-secure-aggregation", "--set round.quorum=2"])
+def test_a_first_study_says_when_it_is_not_masked(parties, options):
+    assert "secure aggregation is off" in parties.parent(f"{FIRST} {options}")
+    assert (study(parties).secure_aggregation, study(parties).round.quorum) == (None, 2)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("--without lyon --secure-aggregation", "three members, and this study has 2"),
+        ("--without porto", "not a member"),
+        ("--without lyon --without genoa --without basel", "no member is left"),
+        ("--set client.porto.examples=5", "client.ID.examples"),
+        ("--set client.lyon.inbox=gs://other", "client.ID.examples"),
+        ("--set study.members_sha256=0", "cannot be set"),
+        ("--set round.quorum=9", "at most 3"),
+        ("--set round=1", "expected a section"),
+        ("--set privacy.epsilom=1", "epsilom"),
+        ("--name Upper", "lower-case"),
+        ("--consortium other", "it has cardio"),
+    ],
+)
+def test_a_mistake_publishes_nothing(parties, options, expected):
+    assert expected in parties.parent(f"{FIRST} {options}", 1)
+    assert list_studies(parties.store, "cardio") == []
+
+
+def test_a_derived_study_differs_only_in_what_was_set(parties):
+    parties.parent(FIRST)
+    assert "privacy.epsilon: 4.0 → 2.0" in parties.parent(f"{NEXT} --set privacy.epsilon=2")
+    first, derived = study(parties).model_dump(), study(parties, "next").model_dump()
+    assert derived == first | {"name": "cardio.next", "privacy": first["privacy"] | {"epsilon": 2}}
+    assert "it has cardio.next, cardio.readmission" in parties.parent("start --from absent --name other", 1)
+
+
+def test_a_new_member_and_a_grown_table_are_included_without_weaker_protection(parties):
+    parties.parent(FIRST)
+    write_table(parties.root / "lyon/rows.csv", 0, rows=400)
+    parties.admit("porto", "lyon")
+    assert "1 of 4 clients may be absent" in parties.parent(f"{NEXT} --verbose")
+    first, derived = study(parties), study(parties, "next")
+    assert derived.roster == ["basel", "genoa", "lyon", "porto"]
+    assert derived.declared("lyon").examples > 2 * first.declared("lyon").examples
+    assert epsilon_if_masks_fail(derived) == epsilon_if_masks_fail(first)
+    assert "if secure aggregation fails" in parties.parent(f"{NEXT}-2 --set round.quorum=4", 1)
+
+
+def test_a_member_that_was_left_out_stays_out_until_it_is_named(parties):
+    parties.parent(f"{FIRST} --without lyon")
+    parties.parent(NEXT)
+    parties.parent(f"{NEXT}-2 --with lyon")
+    assert (study(parties, "next").roster, len(study(parties, "next-2").roster)) == (["basel", "genoa"], 3)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("--without lyon", "secure aggregation is off"),
+        ("--no-secure-aggregation", "secure aggregation is off"),
+        ("--set round.quorum=2", "secure aggregation is off"),
+        ("--set secure_aggregation.colluding=0", "0 colluding"),
+        ("--set privacy.epsilon=5", "instead of ε = 4"),
+        ("--set privacy.delta=1e-3", "instead of ε = 4"),
+        ("--set 'privacy={mechanism=\"none\"}'", "differential privacy is off"),
+    ],
+)
+def test_weaker_protection_needs_a_flag(parties, options, expected):
+    parties.parent(FIRST)
+    assert expected in parties.parent(f"{NEXT} {options}", 1)
+    assert list_studies(parties.store, "cardio") == ["cardio.readmission"]
+    assert expected in parties.parent(f"{NEXT} {options} --allow-weaker")
+    assert "cardio.next" in list_studies(parties.store, "cardio")
+
+
+@pytest.mark.lengthy
+def test_statistics_alone_are_a_study_whose_counts_the_parent_reads(parties, monkeypatch, caplog):
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
+    caplog.set_level("WARNING", "fedbucket")
+    parties.parent(f"{FIRST} --statistics")
+    assert (study(parties).total_rounds, noises(study(parties))) == (1, 2)
+    assert "has not finished" in parties.parent("statistics", 1)
+    for client in study(parties).roster:
+        parties.run(client, f"approve client.toml readmission --yes --fingerprint {parties.members.fingerprint}")
+    for _ in range(2):  # upload, then unmask
+        parties.run("parent", f"parent run {parties.url} --once")
+        for client in study(parties).roster:
+            parties.run(client, "client run client.toml --once")
+    parties.run("parent", f"parent run {parties.url} --once")
+    result = json.loads(parties.parent("statistics --study cardio.readmission --json"))
+    counts = result["columns"]["readmitted"]["counts"]
+    assert counts["yes"] / (counts["yes"] + counts["no"]) == pytest.approx(18 / 31, abs=0.1)
+    assert 300 < counts["yes"] + counts["no"] < 480
+    assert (parties.root / "parent/runs/cardio.readmission/statistics.html").exists()
+
+
+@pytest.mark.lengthy
+def test_a_custom_task_is_named_by_its_digest_and_a_derived_study_keeps_its_weights(parties):
+    (parties.root / "parent/task.py").write_text(TASK)
+    (parties.root / "parent/federation.toml").write_text(
+        DRAFT.partition("[table]")[0] + "[train]\nlearning_rate = 1.0\n"
+    )
+    assert "needs a task" in parties.parent(FIRST, 1)
+    parties.parent(f"{FIRST} --task task.py")
+    parties.parent(f"{NEXT} --set train.learning_rate=0.5")
+    assert study(parties, "next").study.task_sha256 == sha256(TASK.encode())
+    first, derived = (parties.store.read(str(keys.InitialModel(f"cardio.{each}"))) for each in ("readmission", "next"))
+    assert layout.layout_of(derived).metadata["federation"] == "cardio.next"
+    assert (layout.load(derived)["weight"] == layout.load(first)["weight"]).all()
+
+
+@pytest.mark.lengthy
+def test_a_study_s_digest_covers_the_modules_that_its_task_imports(parties):
+    (parties.root / "parent/task.py").write_text(f"import nets\n{TASK}")
+    (parties.root / "parent/nets.py").write_text("SCALE = 1")
+    (parties.root / "parent/federation.toml").write_text(DRAFT.partition("[table]")[0] + "[train]\nlearning_rate = 1.0")
+    assert "nets.py" in parties.parent(f"{FIRST} --task task.py")
+    assert study(parties, "readmission").study.task_sha256 == read_task_files(parties.root / "parent").sha256
+
+
+def test_a_stand_alone_federation_says_how_many_may_be_absent_and_takes_no_study_options(parties):
+    assert "--purpose" in parties.parent("start federation.toml", 2)
+    assert "--purpose" in parties.parent("start federation.toml --task table --without lyon", 2)
+    assert "all must answer each round" in parties.parent("start federation.toml --task table")
+    assert read_settings(parties.store, "readmission").study is None

@@ -1,0 +1,110 @@
+"""`check` and `approve` run the preflight of `run`, before anything is reserved."""
+
+import json
+
+import pytest
+
+from fedbucket.client.studies.approvals import find_approval
+from fedbucket.exchange.documents import sha256
+from fedbucket.exchange.task_files import read_task_files
+from fedbucket.learners.built_in import BUILT_IN
+from tests.support.neural.task_file import TORCH_TASK
+from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, run, text
+
+pytestmark = pytest.mark.lengthy
+
+WEIGHTED = "loss = torch.nn.CrossEntropyLoss(torch.tensor([1.0, 19.0]))\n"
+COX = "def loss(output, target):\n    return (output[:, 0].logcumsumexp(0) - output[:, 0]).mean()\n"
+NUMPY_TASK = """
+import numpy as np
+
+def initial_weights():
+    return {"w": np.zeros(2)}
+
+def train(weights, source, config):
+    return {"w": weights["w"] + STEP}
+"""
+PER_CLIENT = PRIVACY | {"unit": "client"}
+
+
+def propose(root, source, privacy=PRIVACY, table=None):
+    """Propose a study with a task that "alder" has installed."""
+    grove = MemberFolders(root)
+    task = root / "alder/tasks/task.py"
+    task.parent.mkdir()
+    task.write_text(source)
+    grove.start(terms={"task_sha256": sha256(task.read_bytes())}, task=task, privacy=privacy, table=table)
+    return grove
+
+
+def check(grove):
+    done = run("check", grove.file("alder"), "--json")
+    found = json.loads(done.stdout)
+    assert done.exit_code == (0 if found["fits"] else 1)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("loss", "reason"), [(WEIGHTED, "class weights"), (COX, "compare rows")], ids=["weights", "cox"]
+)
+def test_a_loss_that_would_learn_nothing_is_refused_before_any_reservation(tmp_path, loss, reason):
+    grove = propose(tmp_path, TORCH_TASK + loss)
+    found = check(grove)
+    assert (found["fits"], found["preflight"]["outcome"]) == (False, "refused")
+    assert reason in text(run("check", grove.file("alder")))
+    refused = grove.approve("alder", "--unchecked-data")
+    assert refused.exit_code == 1
+    assert reason in text(refused)
+    assert (find_approval(grove.member("alder"), "grove.first"), grove.reservations("alder")) == (None, [])
+    assert grove.approve("alder", "--decline", "task").exit_code == 0
+
+
+def test_a_table_that_fits_does_not_excuse_its_task(tmp_path):
+    source = BUILT_IN["table"].read_text() + "\nimport torch\n" + WEIGHTED
+    grove = propose(tmp_path, source, table=TABLE | {"model": "logistic"})
+    found = check(grove)
+    assert (found["fits"], found["problems"], found["preflight"]["outcome"]) == (False, [], "refused")
+    assert "class weights" in text(grove.approve("alder"))
+    assert grove.reservations("alder") == []
+
+
+def test_a_sound_task_passes_and_its_prints_stay_out_of_the_json(tmp_path):
+    grove = propose(tmp_path, TORCH_TASK)
+    assert check(grove)["preflight"]["outcome"] == "passed"
+    assert json.loads(grove.approve("alder", "--json").stdout)["checks"]["preflight"] == "passed"
+    assert len(grove.reservations("alder")) == 1
+
+
+@pytest.mark.parametrize(("step", "outcome"), [(1, "passed"), (0, "refused")])
+def test_a_numpy_task_must_change_its_weights(tmp_path, step, outcome):
+    grove = propose(tmp_path, f"{NUMPY_TASK}STEP = {step}\n", PER_CLIENT)
+    assert check(grove)["preflight"]["outcome"] == outcome
+    assert (grove.approve("alder", "--other-budget", "5").exit_code == 0) == (outcome == "passed")
+
+
+def test_a_review_warns_before_a_member_pays_for_a_model_that_the_noise_would_drown(tmp_path):
+    grove = propose(tmp_path, NUMPY_TASK.replace("zeros(2)", "zeros(5000)") + "STEP = 1\n", PER_CLIENT)
+    assert "Nothing will be learned" in text(grove.approve("alder", "--other-budget", "5"))
+
+
+def test_a_library_that_the_approver_lacks_is_reported_and_refuses_nothing(tmp_path):
+    source = NUMPY_TASK.replace('    return {"w": weights', '    import only_in_the_function\n    return {"w": weights')
+    grove = propose(tmp_path, source, PER_CLIENT)
+    found = check(grove)
+    assert (found["fits"], found["preflight"]["outcome"]) == (False, "not run")
+    done = grove.approve("alder", "--other-budget", "5")
+    assert done.exit_code == 0
+    assert "The task was not tried" in text(done)
+    assert "only_in_the_function" in text(done)
+
+
+@pytest.mark.parametrize(("scale", "outcome"), [("1", "passed"), ("float('nan')", "refused")])
+def test_a_task_in_a_folder_is_tried(tmp_path, scale, outcome):
+    grove, task = MemberFolders(tmp_path), tmp_path / "alder/tasks/mine"
+    task.mkdir(parents=True)
+    (task / "units.py").write_text(f"SCALE = {scale}\n")
+    (task / "task.py").write_text("from units import SCALE\n" + TORCH_TASK.replace(".float()", ".float() * SCALE"))
+    grove.start(terms={"task_sha256": read_task_files(task).sha256}, task=task, privacy=PRIVACY, table=None)
+    assert check(grove)["preflight"]["outcome"] == outcome
+    grove.approve("alder")
+    assert len(grove.reservations("alder")) == (outcome == "passed")

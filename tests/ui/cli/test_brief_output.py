@@ -1,0 +1,166 @@
+"""`new` and `start` end briefly, but always print warnings and what a person must confirm."""
+
+import re
+import shlex
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from fedbucket.commands import load_command
+from fedbucket.exchange.settings import read_federation
+from tests.support.studies.member_folders import MemberFolders, run, text
+
+SITES = [f"the-university-hospital-of-a-city-with-a-rather-long-name-{number}" for number in range(8)]
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write_sites(sites, columns=3):
+    random = np.random.default_rng(0)
+    header = [*(f"constant_{number}" for number in range(columns)), *(f"lab_{number}" for number in range(columns))]
+    for site in sites:
+        rows = (",".join(["1"] * columns + [f"{cell:.2f}" for cell in random.normal(size=columns)]) for _ in range(60))
+        lines = [f"{row},{random.choice(['no', 'yes'])}" for row in rows]
+        Path(f"{site}.csv").write_text("\n".join([",".join([*header, "died"]), *lines]))
+    return [f"{site}.csv" for site in sites]
+
+
+def start(*options, **more):
+    result = run("start", "study/federation.toml", "--parent", Path("bucket").resolve().as_uri(), *options, **more)
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+def ending_of(output):
+    return output.rpartition("\n\n")[2].splitlines()
+
+
+def without_notices(output):
+    return re.sub(r"(?m)^(note|warning): .*\n(  .*\n)*", "", output)
+
+
+def next_command(output):
+    return shlex.split(output.rpartition("next: ")[2].replace("\\\n", ""))[1:]
+
+
+@pytest.mark.lengthy
+def test_many_sites_and_columns_lengthen_neither_output():
+    created = run("new", "study", "--from", *write_sites(SITES, columns=40)).stdout
+    assert len(without_notices(created).splitlines()) <= 14
+    assert max(map(len, created.splitlines())) <= 100
+    for key in Path("study/clients").glob("*.key"):  # only the sites keep them, or `start` warns
+        key.unlink()
+    started = start("--task", "table")
+    assert len(ending_of(without_notices(started))) <= 13
+    assert max(len(line) for line in started.splitlines() if "file://" not in line) <= 100
+    assert all(f"'lab_{number}'" in started for number in range(40))
+
+
+@pytest.mark.lengthy
+def test_many_members_lengthen_only_the_warnings_of_a_proposal(tmp_path):
+    grove = MemberFolders(tmp_path, [*SITES, "birch"])
+    grove.start()
+    for site in SITES[:3]:
+        run("client", "run", grove.file(site), "--once")
+    output = run("start", "--parent", grove.bucket.url, "--from", "first", "--name", "second").stdout
+    summary, _, rest = "\n".join(ending_of(output)).partition("\nwarning: ")
+    assert "Last seen" in summary
+    assert len(summary.splitlines()) + len(rest[rest.index("Member list") :].splitlines()) <= 15
+    assert max(len(line) for line in ending_of(output) if "file://" not in line) <= 100
+
+
+def test_start_states_privacy_once_with_what_to_confirm_and_a_next_step_that_works():
+    run("new", "study", "--from", *write_sites("ab"))
+    output = start("--task", "table")
+    assert output.count("ε = ") == 1
+    assert "ε = 4 per row, δ = 1e-5" in output
+    assert "Not covered by ε: the schema" in output
+    assert f'settings_sha256 = "{read_federation(Path("study/federation.toml")).sha256}"' in output.splitlines()
+    assert run(*next_command(output)).exit_code == 0
+
+
+def test_verbose_adds_the_rounds_and_the_objects():
+    run("new", "study", "--from", *write_sites("ab"))
+    brief, verbose = start("--task", "table"), start("--task", "table", "--verbose")
+    for detail in ("15 to fit", "may be absent", "public/federation.json"):
+        assert detail in verbose
+        assert detail not in brief
+    assert ending_of(verbose) == ending_of(brief)
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [
+        (("--model", "glm"), "warning: Intervals are likely to be withheld"),
+        (("--no-privacy",), "no differential privacy"),
+        (("--no-privacy", "--model", "glm", "--no-site-effects"), "warning: "),
+        (("--no-privacy", "--model", "trees"), "warning: Boosted trees have no differential privacy"),
+    ],
+)
+def test_a_warning_prints_once_in_both_commands(options, warning):
+    assert run("new", "study", *options, "--from", *write_sites("ab")).stdout.count(warning) == 1
+    assert start("--task", "table").count(warning) == 1
+
+
+@pytest.mark.parametrize("line", [None, "method = 2", 'holdout = "secret"'])
+def test_a_setting_whose_omission_selects_a_superseded_method_is_named(line):
+    run("new", "study", "--from", *write_sites("ab"))
+    file = Path("study/federation.toml")
+    file.write_text(file.read_text().replace(f"\n{line}\n", "\n"))
+    if line == "method = 2":  # the secret hold-out needs it
+        file.write_text(file.read_text().replace('holdout = "secret"', ""))
+    warnings = " ".join(start("--task", "table").split()).partition("superseded method")[2]
+    assert (line in warnings) if line else not warnings
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    ("mechanism", "warning"),
+    [("dp-sgd", "warning: The noise will probably swamp"), ("ornstein-uhlenbeck", "warning: Nothing will be learned")],
+)
+def test_noise_that_swamps_a_task_is_a_warning(
+    mechanism,
+    warning,
+):
+    run("new", "study", "--epsilon", 0.01, "--mechanism", mechanism)
+    assert warning in start("--task", "study/task.py")
+
+
+def test_a_person_who_is_asked_sees_the_privacy_and_the_warnings_first(monkeypatch):
+    monkeypatch.setattr("fedbucket.commands.start.is_interactive", lambda: True)
+    run("new", "study", "--model", "glm", "--from", *write_sites("ab"))
+    before, _, after = start("--task", "table", input="y").partition("Publish this?")
+    assert "ε = 4 per row" in before
+    assert "warning: Intervals" in before
+    assert "ε = 4" not in after
+
+
+def test_a_derived_study_prints_its_changes_and_the_fingerprint(tmp_path):
+    grove = MemberFolders(tmp_path)
+    grove.start()
+    options = ("--from", "first", "--name", "second", "--set", "privacy.epsilon=2")
+    output = run("start", "--parent", grove.bucket.url, *options).stdout
+    assert "ε falls from 4 to 2" in output
+    assert ending_of(output)[0].startswith("Proposed grove.second")
+    assert f"Member list fingerprint: {grove.fingerprint}" in ending_of(output)
+    assert "grove.second" in text(run(*next_command(output)))
+
+
+@pytest.mark.parametrize(
+    "word", ["odds ratio", "hazard ratio", "survival", "Kaplan-Meier", "logistic regression", "AUC"]
+)
+def test_the_help_of_new_has_the_words_that_people_search_for(word):
+    assert word in text(run("new", "--help"))
+
+
+@pytest.mark.parametrize("name", ["new", "start"])
+def test_every_example_in_the_help_has_options_that_exist(name):
+    command = load_command(name)
+    flags = {flag for option in command.params for flag in option.opts}
+    used = {word for line in command.examples.values() for word in shlex.split(line) if word.startswith("--")}
+    assert used
+    assert used <= flags

@@ -1,0 +1,141 @@
+"""Copies of rows are private, and outlive neither a signal nor, after a kill, the next command."""
+
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from fedbucket.client import data
+from fedbucket.exchange.stores import open_store
+from fedbucket.files import replacing
+from fedbucket.tables.blocks import scratch
+from tests.support.patience import PATIENCE
+from tests.support.studies.member_folders import run
+
+# A command that copies rows into each kind of folder, and waits for a line of input.
+HOLDING = """
+import signal, sys
+from pathlib import Path
+from fedbucket.commands import load_command, main
+from fedbucket.files import private_scratch, replacing
+
+def hold(**options):
+    with private_scratch() as default, private_scratch("protected") as own, replacing(Path("out.csv")) as draft:
+        for path in (default / "copy", own / "copy", draft):
+            path.write_text("a row")
+        try:
+            print("ready", flush=True)
+            input()
+        finally:
+            signal.raise_signal(signal.SIGHUP)  # a closing terminal sends a second one
+            print("unwound")
+
+for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    signal.signal(number, getattr(signal, sys.argv[1]))
+if sys.argv[1] == "SIG_DFL":
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+load_command("settings").callback = hold
+main(["settings", sys.executable])
+"""
+
+
+@pytest.fixture(autouse=True)
+def _folders(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(scratch.VARIABLE, str(tmp_path / "default"))
+
+
+@contextmanager
+def holding(disposition="SIG_DFL"):
+    command = [sys.executable, "-c", HOLDING, disposition]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout.readline() == "ready\n"
+        yield process
+
+
+def list_files():
+    return [path for path in Path().rglob("*") if path.is_file()]
+
+
+def list_copies():
+    return [path for path in list_files() if path.read_text() == "a row"]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 1), (signal.SIGTERM, 143), (signal.SIGHUP, 129)])
+def test_a_signal_deletes_every_copy(number, status):
+    with holding() as process:
+        assert [path.parent.stat().st_mode & 0o777 for path in list_copies()] == [0o700] * 3
+        process.send_signal(number)
+        assert process.wait(PATIENCE) == status
+        assert "unwound" in process.stdout.read()
+    assert list_files() == []
+
+
+@pytest.mark.lengthy
+def test_any_command_deletes_the_copies_of_a_killed_one_but_not_of_a_running_one():
+    with holding() as process:
+        run("keygen", "--help")
+        assert len(list_copies()) == 3
+        process.kill()
+    assert len(list_copies()) == 3
+    run("keygen", "--help")
+    assert list_files() == []
+
+
+@pytest.mark.lengthy
+def test_ignored_signals_stay_ignored():
+    with holding("SIG_IGN") as process:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            process.send_signal(number)
+        process.communicate("\n", PATIENCE)
+    assert process.returncode == 0
+    assert list_files() == [Path("out.csv")]
+
+
+def test_a_link_beside_an_output_is_not_followed():
+    Path("kept").mkdir(0o700)
+    Path("kept/table").write_text("a row")
+    Path(".fedbucket-staging-link").symlink_to("kept")
+    with replacing(Path("out.csv")) as draft:
+        draft.touch()
+    assert Path("kept/table").exists()
+
+
+def test_an_output_is_written_where_nothing_can_be_locked(monkeypatch):
+    def refuse(file, _):
+        file.close()
+        raise OSError("no locks available")
+
+    monkeypatch.setattr(scratch, "flock", refuse)
+    with replacing(Path("out.csv")) as draft:
+        draft.touch()
+    assert list_files() == [Path("out.csv")]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("command", ["check study/clients/a.toml", "run study/federation.toml --simulate"])
+def test_a_table_from_a_bucket_is_downloaded_only_into_the_clients_scratch(tmp_path, monkeypatch, command):
+    rows = "age,ill\n" + "".join(f"{20 + number % 61},{number % 2}\n" for number in range(200))
+    for name in ("a.csv", "b.csv"):
+        Path(name).write_text(rows)
+    run("new", "study", "--from", "a.csv", "b.csv", "--target", "ill", "--model", "glm", "--no-privacy")
+    client = Path("study/clients/a.toml")
+    client.write_text(f'scratch = "{tmp_path}/own"\n' + client.read_text().replace("../../a.csv", "s3://tables/a.csv"))
+    bucket = open_store((tmp_path / "bucket").as_uri())
+    bucket.create("a.csv", rows.encode())
+    copies = []
+
+    def fetch_from_folder(_, name, cache, fetch=data.fetch):
+        copies.append(fetch(bucket, name, cache))
+        return copies[-1]
+
+    monkeypatch.setattr(data, "open_store", lambda *_: bucket)
+    monkeypatch.setattr(data, "fetch", fetch_from_folder)
+    done = run(*command.split())
+    assert done.exit_code == 0, done.output
+    assert {copy.relative_to(tmp_path).parts[0] for copy in copies} == {"own"}
+    assert list(Path("own").glob("*/*")) == []

@@ -1,0 +1,56 @@
+"""Every command names a study by --study and a parent bucket by --parent, and earlier spellings still work."""
+
+import click
+import pytest
+
+import fedbucket
+from fedbucket.commands import COMMANDS, load_command
+from tests.support.studies.member_folders import MemberFolders, read_json, run, text
+
+
+@pytest.fixture
+def grove(tmp_path):
+    grove = MemberFolders(tmp_path)
+    grove.start("first")
+    grove.start("second")
+    return grove
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_no_help_shows_an_earlier_spelling(name):
+    command = load_command(name)
+    shown = command.get_help(click.Context(command, info_name=name))
+    assert "--federation" not in shown
+    assert not {"PARENT", "STUDY", "[STUDY]"} & set(shown.partition("\n\n")[0].split())
+
+
+def test_all_spellings_name_the_same_study(grove):
+    url = grove.bucket.url
+    spellings = [
+        ("--parent", url, "--study", "second"),
+        ("--study=grove.second", f"--parent={url}"),
+        (url, "--federation", "second"),
+        (grove.file("alder"), "--study", "second"),
+    ]
+    assert {read_json("status", *words)["federation"] for words in spellings} == {"grove.second"}
+
+
+def test_a_study_is_approved_withdrawn_and_stopped_by_the_same_options(grove):
+    assert grove.approve("alder", "--study", "second").exit_code == 0
+    assert "grove.second" in text(run("withdraw", "--study", "second", grove.file("alder"), "--yes"))
+    assert "grove.first" in text(run("stop", "--study", "first", "--parent", grove.bucket.url, "--yes"))
+
+
+def test_the_ledger_forecasts_a_study_by_its_short_name(grove):
+    forecast = read_json("privacy", "ledger", grove.file("alder"), "--study", "first")
+    assert forecast["epsilon_with_all_rounds"] == pytest.approx(4.0)
+
+
+@pytest.mark.parametrize("words", [("stop", "--yes"), ("stop", "--parent"), ("status", "run", "--parent", "file:///x")])
+def test_a_missing_or_second_place_is_a_usage_error(words):
+    assert run(*words).exit_code == 2
+
+
+def test_the_package_exports_its_classes_with_examples():
+    assert (fedbucket.Run.__name__, fedbucket.TableModel.__name__) == ("Run", "TableModel")
+    assert all("Example:" in getattr(fedbucket, name).__doc__ for name in fedbucket.__all__)

@@ -1,0 +1,200 @@
+"""The commands that read a study, in each of its states: for the parent, a direct member and a relayed one."""
+
+import pytest
+import tomlkit
+
+import fedbucket
+from fedbucket.exchange import keys
+from fedbucket.runs.watch import status_of
+from tests.support.stores.permitted import permitted
+from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, read_json, run, text
+
+pytestmark = pytest.mark.lengthy
+
+# study: its state in `studies`, the exit status of `status`, and whether it has a fitted model
+STUDIES = {
+    "finished": ("finished", 0, True),
+    "again": ("finished", 0, True),
+    "counts": ("finished", 0, False),
+    "abandoned": ("failed", 1, False),
+    "declined": ("declined", 1, False),
+    "unapproved": ("unapproved", 1, False),
+    "stopped": ("stopped", 1, False),
+    "running": ("running", 0, False),
+    "waiting": ("waiting", 0, False),
+}
+
+
+@pytest.fixture(scope="module")
+def grove(tmp_path_factory):
+    grove = MemberFolders(tmp_path_factory.mktemp("grove"), budget=40.0)
+
+    def start(study, *clients, **sections):
+        settings = grove.start(study, **sections)
+        for client in clients:
+            assert grove.approve(client, study).exit_code == 0
+        grove.sweep("birch")
+        return settings
+
+    start("unapproved", "alder", terms={"wait": 1})
+    start("finished", "alder", "birch")
+    start("again", "alder", "birch", privacy=PRIVACY | {"epsilon": 8.0})
+    start("counts", "alder", "birch", table=TABLE | {"model": "statistics"}, rounds=1)
+    start("abandoned", "alder", "birch")
+    start("declined", "alder")
+    run("approve", grove.file("birch"), "declined", "--decline", "budget", "--yes")
+    start("stopped")
+    run("stop", grove.bucket.url, "--federation", "stopped", "--yes")
+    grove.step()
+    run("withdraw", grove.file("birch"), "abandoned", "--yes")
+    grove.step(6)
+    start("running", "alder", "birch")
+    grove.step()
+    start("waiting", "alder")
+    return grove
+
+
+@pytest.fixture(params=["parent", "alder", "birch"])
+def place(request, grove):
+    return grove.bucket.url if request.param == "parent" else grove.file(request.param)
+
+
+def test_studies_lists_every_state(place):
+    listed = read_json("studies", place)["studies"]
+    assert {each["federation"]: each["state"] for each in listed} == {f"grove.{k}": v[0] for k, v in STUDIES.items()}
+    printed = text(run("studies", place))
+    assert "an AUC of 0." in printed
+    assert "was fitted" not in printed, "the abandoned study has no fitting round"
+
+
+@pytest.mark.parametrize("study", STUDIES)
+def test_every_reading_command_answers_in_every_state(grove, place, study, tmp_path):
+    state, status, has_model = STUDIES[study]
+    named = (place, "--federation", study)
+    assert run("status", *named).exit_code == run("watch", *named, "--once").exit_code == status
+    assert read_json("status", *named)["waiting"] == (state == "waiting")
+    assert run("report", *named, "--out", tmp_path / "page.html").exit_code == 0
+    assert fedbucket.open(place, study).finished == (state not in {"waiting", "running"})
+    scored = run("predict", place, grove.root / "alder/rows.csv", *named[1:])
+    assert scored.exit_code == (not has_model), scored.output
+    is_copy = place == grove.file("birch")
+    exported = run("export", *named, "--to", "json", "--out", tmp_path / "export")
+    assert exported.exit_code == (state == "waiting" or (is_copy and state == "running")), exported.output
+    assert run("verify", *named).exit_code == is_copy
+    if place != grove.bucket.url:
+        assert run("check", *named).exit_code == run("approve", place, study, "--show").exit_code == 0
+        assert run("client", "evaluate", *named).exit_code == (not has_model)
+        assert run("client", "personalize", *named).exit_code == (not has_model)
+
+
+@pytest.mark.parametrize(
+    ("study", "fact"),
+    [
+        ("waiting", "alder approved birch has not answered"),
+        ("declined", "declined (budget): birch"),
+        ("unapproved", "has not answered: birch"),
+        ("abandoned", "withdrawn: birch"),
+        ("counts", "smoker, n (%) no "),
+    ],
+)
+def test_the_parent_sees_who_holds_a_study_up_and_what_was_counted(grove, study, fact):
+    assert fact in text(run("status", grove.bucket.url, "--federation", study))
+
+
+def test_a_clients_permissions_show_its_own_decision_and_never_a_wrong_one_of_another(grove):
+    store = permitted(grove.bucket, read=("grove/public/", "grove/updates/alder/"), create=())
+    decisions = {study: status_of(store, f"grove.{study}", None).decisions for study in STUDIES}
+    assert [(each.client, each.state) for each in decisions["waiting"]] == [("alder", "approved")]
+    assert [each.code for each in decisions["declined"]] == [None, "budget"]
+
+
+def test_two_studies_of_one_bucket_are_compared(place):
+    command = ("compare", place, "--federation", "finished", "--federation", "again")
+    found = read_json(*command)
+    assert found["settings"]["privacy.epsilon"] == {"finished": 4, "again": 8}
+    assert [(each["rounds"], each["metrics"]["auc"] > 0.6) for each in found["runs"].values()] == [(5, True)] * 2
+    assert run(*command, "--federation", "waiting", "--federation", "declined").exit_code == 0
+
+
+def test_a_member_sees_its_decisions_and_reservations(grove):
+    listed = read_json("studies", grove.file("birch"))
+    decisions = {each["federation"]: each["decision"] for each in listed["studies"]}
+    assert [decisions[f"grove.{study}"] for study in ("declined", "abandoned", "waiting", "running")] == [
+        "declined (budget)",
+        "withdrawn",
+        "undecided",
+        "approved",
+    ]
+    ledger = read_json("privacy", "ledger", grove.file("birch"))
+    assert ledger["reserved_rounds"] == listed["budget"]["reserved_rounds"] == {"grove.running": 4}
+    assert ledger["epsilon_spent"] < ledger["epsilon_with_reservations"]
+    assert text(run("client", "evaluate", grove.file("birch"))).count(", model 5:") == 2
+
+
+def test_the_largest_next_study_is_affordable_and_a_larger_one_is_not(tmp_path):
+    grove = MemberFolders(tmp_path)
+    grove.start()
+    grove.approve("alder")
+    largest = read_json("studies", grove.file("alder"))["budget"]["epsilon_of_largest_next_study"]
+    for study, epsilon, fits in (("fits", largest, True), ("beyond", largest + 0.02, False)):
+        rounds = grove.start(study, privacy=PRIVACY | {"epsilon": epsilon}).total_rounds
+        cost = read_json("approve", grove.file("alder"), study, "--show")["cost"]
+        assert (cost["affordable_rounds"] == rounds) == fits
+
+
+def test_a_relayed_member_learns_that_its_update_was_rejected(tmp_path):
+    grove = MemberFolders(tmp_path)
+    grove.start(round={"quorum": 1, "deadline": "1h"})
+    grove.approve("alder"), grove.approve("birch"), grove.sweep("birch")
+    grove.bucket.create(str(keys.Answer("grove.first", "birch", 0)), b"damaged")
+    grove.step(2)
+    for command in ("status", "watch", "studies"):
+        assert "rejected in round 1: not-safetensors" in text(run(command, grove.file("birch")))
+
+
+def test_pruning_a_study_keeps_it_verifiable_and_notes_the_ledger_that_paid(tmp_path):
+    grove = MemberFolders(tmp_path)
+    grove.start(privacy=PRIVACY | {"adjacency": "replace-one"})
+    for client in ("alder", "birch"):
+        grove.approve(client, "--other-budget", "5")
+    grove.step(8)
+    assert run("prune", grove.bucket.url, "--federation", "first", "--keep", "1", "--yes").exit_code == 0
+    assert read_json("verify", grove.bucket.url)["pruned"] == 4
+    for client in ("alder", "birch"):
+        assert "grove.first: 4 removed" in run("client", "prune", grove.file(client), "--yes").output
+        assert run("status", grove.file(client)).exit_code == 0
+        (other,) = read_json("privacy", "ledger", grove.file(client))["other_ledgers"]
+        assert other["epsilon_spent"] == pytest.approx(4, rel=1e-3)
+
+
+def test_before_any_study_a_member_checks_against_the_draft(tmp_path):
+    grove = MemberFolders(tmp_path)
+    client = grove.file("birch")
+    assert "federation.toml" in run("check", client).stderr
+    draft = {"name": "grove", "rounds": 2, "round": {"quorum": 1, "deadline": "1h"}, "privacy": PRIVACY, "table": TABLE}
+    client.with_name("federation.toml").write_text(tomlkit.dumps(draft | {"client": [{"id": "x", "examples": 1}]}))
+    assert read_json("check", client)["fits"]
+    assert run("check", client).exit_code == 0
+
+
+def test_a_relayed_member_uses_a_trained_pytorch_model_and_is_refused_an_untrained_one(tmp_path):
+    grove = MemberFolders(tmp_path)
+    client, rows = grove.file("birch"), grove.root / "birch/rows.csv"
+    for study in ("trained", "untrained"):
+        grove.start(study, table=TABLE | {"model": "logistic"}, privacy={"mechanism": "none"}, rounds=2)
+        for member in ("alder", "birch"):
+            assert grove.approve(member, study).exit_code == 0
+    grove.sweep("birch")
+    grove.step()
+    run("stop", grove.bucket.url, "--federation", "untrained", "--yes")
+    grove.step(3)
+    for study, status in (("trained", 0), ("untrained", 1)):
+        for command in (("status", client), ("predict", client, rows), ("client", "evaluate", client)):
+            assert (run(*command, "--federation", study).exit_code > 0) == status, (study, command)
+
+
+@pytest.mark.parametrize(("study", "has_model"), [("finished", True), ("declined", False), ("unapproved", False)])
+def test_only_a_study_that_started_exports_a_model(place, tmp_path, study, has_model):
+    done = run("export", place, "--study", study, "--to", "csv", "--out", tmp_path)
+    assert (tmp_path / "parameters.csv").exists(), done.output
+    assert (tmp_path / "model.safetensors").exists() == has_model

@@ -1,0 +1,19 @@
+import pytest
+
+from tests.support.studies.member_folders import MemberFolders
+from tests.support.ui.visitor import Visitor
+
+
+@pytest.fixture
+def folders(tmp_path):
+    return MemberFolders(tmp_path)
+
+
+@pytest.fixture
+def alder(folders):
+    return Visitor(folders.file("alder"))
+
+
+@pytest.fixture
+def coordinator(folders):
+    return Visitor(folders.bucket.url)

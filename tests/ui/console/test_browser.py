@@ -1,0 +1,237 @@
+"""The console in Chromium: with a mouse on a laptop, and with only a keyboard at a phone's width."""
+
+import csv
+import re
+
+import pytest
+
+from fedbucket.console.pages import UPLOAD_LIMIT
+from fedbucket.console.server import serve_console
+from fedbucket.exchange.documents import sha256
+from tests.support.neural.task_file import TORCH_TASK
+from tests.support.patience import PATIENCE
+from tests.support.studies.member_folders import TABLE, MemberFolders
+from tests.support.ui.chromium import PHONE, browser  # noqa: F401 - a fixture
+from tests.support.ui.hospitals import Hospitals
+
+pytestmark = pytest.mark.lengthy
+_MOST_TABS = 60
+SCREEN = {"width": 1280, "height": 800}
+_WORDS_IN_VIEW = """() => {
+  const words = [], walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), range = new Range();
+  while (walker.nextNode()) {
+    const node = walker.currentNode;
+    if (!node.parentElement.checkVisibility()) continue;
+    for (const word of node.data.matchAll(/\\S*[\\p{L}\\d]\\S*/gu)) {
+      range.setStart(node, word.index);
+      range.setEnd(node, word.index + word[0].length);
+      if (range.getBoundingClientRect().top < innerHeight) words.push(word[0]);
+    }
+  }
+  return words;
+}"""
+
+
+class Person:
+    """Operates one tab. `check` asserts that axe finds no barrier and that nothing lies beyond the edge."""
+
+    def __init__(self, context, link, has_mouse):
+        self.page, self.has_mouse, self.errors = context.new_page(), has_mouse, []
+        self.page.set_default_timeout(1000 * PATIENCE)
+        self.page.on("console", lambda message: self.errors.append(message.text))
+        self.page.on("pageerror", lambda error: self.errors.append(str(error)))
+        self.page.goto(link)
+
+    def reach(self, control):
+        if self.has_mouse:
+            return control.click()
+        for _ in range(_MOST_TABS):
+            self.page.keyboard.press("Tab")
+            if control.evaluate("element => element === document.activeElement"):
+                return None
+        raise AssertionError(f"Tab does not reach {control}")
+
+    def press(self, control, key="Enter"):
+        self.reach(control)
+        if not self.has_mouse:
+            self.page.keyboard.press(key)
+
+    def follow(self, role, name, is_checked=True):
+        with self.page.expect_navigation():
+            self.press(self.page.get_by_role(role, name=name, exact=isinstance(name, str)))
+        if is_checked:
+            self.check()
+
+    def type(self, label, text):
+        self.reach(self.page.get_by_label(label).first)
+        self.page.keyboard.type(text)
+
+    def check(self):
+        from axe_playwright_python.sync_playwright import Axe
+
+        assert self.errors == []
+        found = Axe().run(self.page, options={"resultTypes": ["violations"], "preload": False})
+        assert not found.response["violations"], found.generate_report()
+        assert self.page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+def test_a_member_approves_follows_and_scores_with_a_keyboard_on_a_phone(browser, folders):  # noqa: F811
+    settings = folders.start()
+    folders.approve("birch")
+    (table := folders.root / "new.csv").write_text("smoker\n" + "yes\nno\n" * 15)
+    screen = {"viewport": {"width": PHONE, "height": 800}, "color_scheme": "dark"}
+    with serve_console(str(folders.file("alder"))) as console, browser.new_context(**screen) as context:
+        person = Person(context, console.link, has_mouse=False)
+        page = person.page
+        assert "secret" not in page.url
+        person.check()
+        person.follow("link", "Who falls ill?")
+        person.follow("button", "Review and decide")
+        assert page.get_by_label("fingerprint").input_value() == ""
+        person.type("fingerprint", folders.fingerprint.replace("-", " "))
+        person.type("Your name", "Dr Ash")
+        person.follow("button", "Approve")
+        assert "Approved by Dr Ash" in page.inner_text("main")
+        person.follow("link", "Go to the study")
+
+        folders.sweep("birch")
+        folders.step(settings.total_rounds + 1)
+        page.get_by_role("heading", name="Methods").wait_for()  # the page becomes the report by itself
+        person.check()
+        person.follow("link", "Score a case or a file")
+        person.type("smoker", "y")
+        person.follow("button", "Score the case")
+        assert "against an average of" in page.inner_text(".answer")
+        person.follow("link", "Study grove.first", is_checked=False)
+        person.follow("link", "Score a case or a file", is_checked=False)
+        page.get_by_label("Table").set_input_files({"name": "a.csv", "mimeType": "", "buffer": b"x"})
+        page.get_by_label("Table").evaluate(
+            "input => { input.dataset.limit = 0; input.dispatchEvent(new Event('change')) }"
+        )
+        assert "takes up to" in page.get_by_label("Table").evaluate("input => input.validationMessage")
+        page.reload()
+        assert page.get_by_label("Table").get_attribute("data-limit") == str(UPLOAD_LIMIT)
+        with page.expect_file_chooser() as chooser:
+            person.press(page.get_by_label("Table"), "Space")
+        chooser.value.set_files(table)
+        person.follow("button", "Score the file")
+        with page.expect_download() as download:
+            person.press(page.get_by_role("link", name="Download the predictions"))
+        rows = list(csv.DictReader(download.value.path().read_text().splitlines()))
+        assert [row["prediction"] for row in rows] == ["yes", "no"] * 15
+
+
+def test_the_coordinator_derives_and_stops_a_study_with_a_keyboard(browser, folders):  # noqa: F811
+    folders.start()
+    screen = {"viewport": {"width": PHONE, "height": 800}}
+    with serve_console(folders.bucket.url) as console, browser.new_context(**screen) as context:
+        person = Person(context, console.link, has_mouse=False)
+        person.check()
+        person.follow("link", "Who falls ill?")
+        person.follow("link", "Derive a further study")
+        person.type("Name", "second")
+        person.type("Other settings", "privacy.epsilon=2\nround.deadline=2h")
+        person.follow("button", "Show the changes")
+        person.follow("button", "Propose the study")
+        person.follow("link", "New study")
+        person.reach(person.page.get_by_role("radio", name="Count"))
+        person.page.keyboard.press("ArrowRight")
+        person.type("Purpose", "Who are they?")
+        person.follow("button", "Check the study")
+        assert "Baseline table grove.baseline" in person.page.inner_text(".kind")
+        person.follow("link", "Studies", is_checked=False)
+        person.page.goto(f"{person.page.url}studies/grove.second")
+        person.follow("link", "Stop")
+        person.follow("button", "Stop the study")
+        assert person.page.inner_text("h1") == "Stop of grove.second requested"
+
+
+def test_a_review_has_at_most_150_words_and_the_decision_on_its_first_screen(browser, tmp_path):  # noqa: F811
+    folders = MemberFolders(tmp_path, clients=("alder", "birch", "cedar"), budget=10.0)
+    (task := tmp_path / "alder/tasks/task.py").parent.mkdir()
+    task.write_text(TORCH_TASK)
+    terms = {"purpose": "Does the published readmission score work at each hospital?", "coordinator": "Heart network"}
+    count = TABLE | {"model": "counts", "method": 2, "per_site": True, "include": {"smoker": {"one_of": ["yes"]}}}
+    folders.start("sites", terms, table=count, rounds=1)
+    folders.start("exact", terms, privacy={"mechanism": "none"})
+    folders.start("torch", terms | {"task_sha256": sha256(task.read_bytes())}, task=task, table=None)
+    warnings = {"sites": "own figures", "exact": "can reconstruct single rows", "torch": "Custom code runs"}
+    with serve_console(str(folders.file("alder"))) as console, browser.new_context(viewport=SCREEN) as context:
+        person = Person(context, console.link, has_mouse=True)
+        home = person.page.url
+        for study, warning in warnings.items():
+            person.page.goto(f"{home}studies/grove.{study}")
+            person.follow("button", "Review and decide")
+            words = person.page.evaluate(_WORDS_IN_VIEW)
+            assert len(words) <= 150
+            assert warning in " ".join(words)
+            assert {"Approve", "Decline…"} <= set(words)
+            assert "member list is new" in " ".join(words)
+
+
+YEAR = [  # the kind, the purpose, choices by label, the inputs to untick, and words of the answer
+    ("Count", "How many patients are eligible?", {}, [], "patients"),
+    ("Baseline table", "Who are our patients?", {"Compare groups by": "readmitted"}, [], "patients"),
+    ("Odds ratios", "Does kidney disease matter?", {"Main input": "kidney_disease"}, ["died", "months"], "odds"),
+    (
+        "Survival",
+        "How long do they live?",
+        {"Outcome or event": "died = yes", "Follow-up time": "months"},
+        [],
+        "36 months",
+    ),
+    ("Prediction", "Who will be readmitted?", {}, ["died", "months"], "The model predicts readmitted"),
+    ("Validation", "Does the model work?", {"Model": "cardio.prediction"}, [], "AUC"),
+]
+
+
+def fill_in(page, kind, purpose, choices, unticked):
+    page.get_by_role("radio", name=re.compile(f"^{kind}")).check()
+    page.get_by_label("Purpose").fill(purpose)
+    for label, option in choices.items():
+        page.get_by_label(label, exact=True).select_option(label=option)
+    for column in unticked:
+        page.get_by_role("group", name="Inputs").get_by_label(column).uncheck()
+    if kind == "Survival":
+        page.get_by_label("Estimate at").fill("12, 24, 36")
+
+
+def test_a_years_six_studies_are_proposed_approved_and_read_without_a_command(browser, tmp_path):  # noqa: F811
+    hospitals = Hospitals(tmp_path, ["lyon"], rows=5000)
+    with (
+        serve_console(hospitals.url) as office,
+        serve_console(str(hospitals.file("lyon"))) as ward,
+        browser.new_context(viewport=SCREEN) as context,
+    ):
+        coordinator, member = (Person(context, each.link, has_mouse=True) for each in (office, ward))
+        for number, (kind, purpose, choices, unticked, answer) in enumerate(YEAR):
+            coordinator.follow("link", "New study", is_checked=not number)
+            if not number:
+                coordinator.page.get_by_label("Invitation or draft").set_input_files(hospitals.invitation)
+                coordinator.follow("button", "Use this file")
+            fill_in(coordinator.page, kind, purpose, choices, unticked)
+            coordinator.follow("button", "Check the study", is_checked=kind == "Odds ratios")
+            coordinator.follow("button", "Propose the study", is_checked=False)
+            study = coordinator.page.inner_text("h1").removesuffix(" is proposed")
+
+            member.follow("link", "Studies", is_checked=False)
+            member.follow("button", re.compile("^Review by"), is_checked=False)
+            assert len(member.page.evaluate(_WORDS_IN_VIEW)) <= 150
+            assert "Weaker" not in member.page.inner_text(".split")
+            if not number:
+                member.type("fingerprint", hospitals.members.fingerprint)
+            member.type("Your name", "Dr Ash")
+            member.follow("button", "Approve", is_checked=False)
+            hospitals.finish(study)
+            member.follow("link", "Studies", is_checked=False)
+            member.follow("link", purpose, is_checked=False)
+            assert answer in member.page.inner_text(".answer")
+        assert member.errors == coordinator.errors == []
+        member.follow("link", "Studies")
+        assert "27 % left" in " ".join(member.page.inner_text("#budgets").split())
+        coordinator.follow("link", "Studies")
+        coordinator.follow("link", "Compare studies")
+        for purpose in ("Who will be readmitted?", "Does the model work?"):
+            coordinator.page.get_by_label(purpose).check()
+        coordinator.follow("button", "Compare")
+        assert coordinator.page.locator(".compared table").count() == 2

@@ -1,0 +1,127 @@
+"""One case is shown as a risk beside the average, with the contributions that produce it."""
+
+import re
+
+import numpy as np
+import pytest
+
+from tests.support.studies.member_folders import TABLE, MemberFolders
+from tests.support.ui.visitor import Visitor, finish, text
+
+pytestmark = pytest.mark.lengthy
+
+EXACT = {"privacy": {"mechanism": "none"}, "rounds": 6}
+SMOKER = {"smoker": TABLE["columns"]["smoker"]}
+GLM = {"version": 2, "method": 2, "task": "classification", "target": "sick", "model": "glm"}
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory):
+    """A tenth are smokers, of whom 40 % are sick, against 5 % of the others: 8.5 % in all. Those fall sick on day 1."""
+    folders = MemberFolders(tmp_path_factory.mktemp("cases"), clients=("birch",))
+    rows = ["yes,yes,1,c,9"] * 80 + ["yes,no,9,b,9"] * 120 + ["no,yes,1,c,4"] * 90 + ["no,no,9,a,4"] * 1710
+    (folders.root / "birch/rows.csv").write_text("\n".join(["smoker,sick,days,grade,cost", *rows]))
+    return folders
+
+
+def score(folders, study, table, **fields):
+    """Return the pages of a smoker and of another case."""
+    finish(folders, study=study, table=table, client=[{"id": "birch", "examples": 2000}], **EXACT)
+    visitor = Visitor(folders.file("birch"))
+    return [text(visitor.post("score/case", f"grove.{study}", input0=level, **fields)) for level in "10"]
+
+
+def read_risk(page):
+    found = re.search(r"estimated risk is (\d+) % , against an average of (\d+) %", page)
+    return int(found[1]), int(found[2])
+
+
+def read_factor(page):
+    return float(re.search(r"smoker: \w+ × ([\d.]+)", page)[1])
+
+
+def test_an_additive_models_risk_stands_beside_the_prevalence_and_is_no_class(folders):
+    smoker, other = score(folders, "additive", TABLE)
+    assert read_risk(smoker) == pytest.approx((40, 8.5), abs=4.5)  # a fifth of the rows is held out
+    assert read_risk(other) == pytest.approx((5, 8.5), abs=2)
+    assert read_factor(smoker) / read_factor(other) == pytest.approx(0.4 / 0.6 / (0.05 / 0.95), rel=0.3)
+    assert "AUC" in smoker
+    assert "prediction no" not in smoker
+
+
+def test_the_risk_is_that_of_the_event_wherever_predictions_list_it(folders):
+    smoker, _ = score(folders, "reversed", TABLE | {"event_first": True})
+    assert read_risk(smoker) == pytest.approx((40, 8.5), abs=4.5)
+
+
+def test_trees_give_a_risk_and_the_average_without_contributions(folders):
+    smoker, _ = score(folders, "trees", TABLE | {"model": "trees", "method": 2})
+    assert read_risk(smoker)[1] == pytest.approx(8.5, abs=2)
+    assert "What raises" not in smoker
+
+
+@pytest.mark.parametrize(("reference", "risk", "average", "power"), [("no", 40, 8.5, 1), ("yes", 60, 91.5, -1)])
+def test_a_logistic_regression_gives_the_risk_of_the_class_that_it_models(folders, reference, risk, average, power):
+    columns = SMOKER | {"sick": TABLE["columns"]["sick"] | {"reference": reference}}
+    table = GLM | {"glm": {"version": 2, "family": "binomial"}, "columns": columns}
+    smoker, other = score(folders, f"odds-{reference}", table)
+    assert f"Risk of sick = {'yes' if reference == 'no' else 'no'}" in smoker
+    assert read_risk(smoker) == pytest.approx((risk, average), abs=0.5)
+    assert (read_factor(smoker), read_factor(other)) == pytest.approx(((38 / 3) ** power, 1), rel=0.01)
+
+
+def test_a_survival_model_gives_the_risk_at_its_horizon(folders):
+    survival = {"version": 2, "time": "days", "event": "yes", "grid": [5, 8]}
+    columns = TABLE["columns"] | {"days": {"kind": "numeric"}}
+    smoker, _ = score(
+        folders, "times", GLM | {"model": "survival", "survival": survival, "columns": columns}, horizon=5
+    )
+    assert read_risk(smoker) == pytest.approx((40, 8.5), abs=4.5)  # all events are tied
+    assert "by days = 5" in smoker
+
+
+def test_several_classes_each_get_their_probability(folders):
+    grade = {"grade": {"kind": "category", "levels": ["a", "b", "c"]}}
+    smoker, _ = score(folders, "grades", TABLE | {"target": "grade", "columns": SMOKER | grade})
+    shown = np.array(re.findall(r"grade = \w <?(\d+) % (\d+) %", smoker), int)
+    assert shown[:, 1] == pytest.approx([85.5, 6, 8.5], abs=2)
+    assert shown[1, 0] > shown[2, 0] > shown[0, 0]
+
+
+def test_a_linear_regression_gives_a_value_and_its_terms_in_the_targets_unit(folders):
+    table = GLM | {"task": "regression", "target": "cost", "glm": {"version": 2, "family": "gaussian"}}
+    smoker, _ = score(folders, "cost", table | {"columns": SMOKER | {"cost": {"kind": "numeric"}}})
+    assert "The predicted cost is 9.00" in smoker
+    assert "smoker: yes +5.00" in smoker
+
+
+def test_a_regression_claims_no_range_that_was_not_agreed_and_warns_of_one_case_in_the_singular(folders):
+    columns = {"sick": TABLE["columns"]["sick"], "days": {"kind": "numeric"}}
+    table = GLM | {"task": "regression", "target": "days", "glm": {"version": 2, "family": "gaussian"}}
+    table |= {"columns": columns | {"cost": {"kind": "numeric"}}, "include": {"cost": {"at_least": 2.0}}}
+    page, _ = score(folders, "ranges", table, input1="")
+    assert "The model knows" not in page
+    assert "This case does not meet" in page
+    assert "1 of 1" not in page
+
+
+def test_a_member_s_case_has_its_site_s_effect_and_the_pairs(tmp_path):
+    folders = MemberFolders(tmp_path)
+    cells = [("yes,yes", 10), ("no,no", 10), ("yes,no", 60), ("no,yes", 60)]  # and so many of 100 are sick at alder
+    for client, more in (("alder", 0), ("birch", 30)):
+        rows = [
+            f"{inputs},{'yes' if row % 100 < sick + more else 'no'}" for inputs, sick in cells for row in range(500)
+        ]
+        (tmp_path / client / "rows.csv").write_text("\n".join(["smoker,treated,sick", *rows]))
+    table = TABLE | {"pairs": True, "site_effects": True, "columns": TABLE["columns"] | {"treated": SMOKER["smoker"]}}
+    finish(
+        folders,
+        table=table,
+        privacy=EXACT["privacy"],
+        client=[{"id": each.id, "examples": 1600} for each in folders.entries],
+    )
+    page = text(Visitor(folders.file("birch")).post("score/case", "grove.first", input0="1", input1="1"))
+    assert float(re.search(r"Site: ours × ([\d.]+)", page)[1]) > 1.4
+    assert float(re.search(r"smoker: yes with treated: yes × ([\d.]+)", page)[1]) < 0.8
+    assert "what two inputs add together" in page
+    assert "includes the effect of the site" in page

@@ -1,0 +1,51 @@
+"""The commands that serve the console."""
+
+import re
+import signal
+import socket
+from http.cookiejar import CookieJar
+from urllib.parse import urlsplit
+from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
+
+import pytest
+
+from tests.support.studies.member_folders import run
+
+
+@pytest.mark.lengthy
+def test_client_run_serves_the_console_until_it_ends(folders, monkeypatch, capsys):
+    from fedbucket.commands import main
+
+    seen = {}
+
+    def participate(*_):
+        seen["link"] = re.search(r"http://\S+", capsys.readouterr().out)[0]
+        with build_opener(ProxyHandler({}), HTTPCookieProcessor(CookieJar())).open(seen["link"]) as answer:
+            seen["page"] = answer.read().decode()
+        return 0
+
+    monkeypatch.setattr("fedbucket.commands.client_run._participate", participate)
+    with pytest.raises(SystemExit, match="0"):
+        main(["client", "run", str(folders.file("alder")), "--console"])
+    assert "Studies of alder" in seen["page"]
+    socket.create_server(("127.0.0.1", urlsplit(seen["link"]).port)).close()  # the port is free again
+
+
+def test_a_wrong_source_or_combination_is_refused(folders):
+    assert "expected the URL of a parent bucket or a client.toml" in run("console", "nothing").output
+    assert run("client", "run", folders.file("alder"), "--console", "--once").exit_code == 2
+    assert run("client", "run", folders.file("alder"), "--console-port", "8000").exit_code == 2
+
+
+def test_the_example_ends_its_parties_on_sigterm(monkeypatch):
+    from examples import console
+
+    ended = []
+    monkeypatch.setattr(console, "prepare", lambda *_: signal.raise_signal(signal.SIGTERM))
+    monkeypatch.setattr(console.Parties, "shut_down", lambda parties: ended.append(parties.root))
+    before = signal.signal(signal.SIGTERM, lambda *_: pytest.fail("SIGTERM would end the process at once"))
+    try:
+        console.main(["--no-browser"], standalone_mode=False)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert [root.exists() for root in ended] == [False]

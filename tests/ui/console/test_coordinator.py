@@ -1,0 +1,89 @@
+"""The coordinator follows, stops and derives studies in the console."""
+
+import re
+
+import pytest
+
+from fedbucket.exchange.consortium import list_studies
+from fedbucket.exchange.public import read_settings
+from tests.support.studies.member_folders import read_json, run
+from tests.support.ui.visitor import list_files, text
+
+FORM = {"new_name": "second", "included": ["alder", "birch"], "privacy.epsilon": "2"}
+
+
+def shown_digest(page):
+    return re.search(r'name="digest" value="(\w+)"', page.text)[1]
+
+
+@pytest.mark.lengthy
+def test_the_coordinator_sees_who_has_approved_and_who_blocks_the_round_and_stops_it(folders, coordinator):
+    folders.start()
+    folders.approve("alder")
+    assert "Members of grove" in text(coordinator.overview())
+    assert "alder approved birch awaited has not answered" in text(coordinator.get())
+    folders.approve("birch")
+    folders.sweep("birch")
+    run("parent", "run", "--parent", folders.bucket.url, "--once")
+    folders.sweep("alder")
+    assert "Waiting for the update of birch" in text(coordinator.get())
+    assert "live.js" in coordinator.get().text
+    assert [coordinator.post("stop").status_code for _ in range(2)] == [200, 409]
+    assert read_json("status", "--parent", folders.bucket.url)["finished"] == "stopped"
+    assert "live.js" not in coordinator.get().text
+
+
+def test_a_derived_study_is_shown_first_and_is_the_one_that_the_command_proposes(folders, coordinator):
+    folders.start()
+    page = coordinator.post("derive", **FORM, settings="round.deadline = 2h\r\n")
+    assert "falls from 4 to 2" in text(page)
+    assert list_studies(folders.bucket, "grove") == ["grove.first"]
+    form = FORM | {"digest": shown_digest(page), "settings": "round.deadline=2h"}
+    assert coordinator.post("propose", **form | {"privacy.epsilon": "3"}).status_code == 409
+    assert coordinator.post("propose", **form).status_code == 200
+    assert read_settings(folders.bucket, "grove.second").sha256 == form["digest"]
+    before = list_files(folders.root / "parent/grove.second/public/models")
+    changes = ["--set", "privacy.epsilon=2", "--set", "round.deadline=2h"]
+    assert run("start", "--parent", folders.bucket.url, "--from", "first", "--name", "second", *changes).exit_code == 0
+    assert coordinator.post("propose", **form).status_code == 200
+    assert list_files(folders.root / "parent/grove.second/public/models") == before
+    assert list_studies(folders.bucket, "grove") == ["grove.first", "grove.second"]
+
+
+def test_weaker_protection_must_be_accepted(folders, coordinator):
+    folders.start()
+    form = FORM | {"privacy.epsilon": "8"}
+    form["digest"] = shown_digest(coordinator.post("derive", **form))
+    assert "weaker protection" in text(coordinator.post("propose", **form))
+    assert list_studies(folders.bucket, "grove") == ["grove.first"]
+    assert coordinator.post("propose", **form, allow_weaker="yes").status_code == 200
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"new_name": "first"}, {"new_name": "A b"}, {"settings": "rounds"}, {"rounds": "x"}, {"included": []}]
+)
+def test_a_wrong_change_returns_the_form_with_the_problem(folders, coordinator, wrong):
+    folders.start()
+    page = coordinator.post("derive", **FORM | wrong)
+    assert (page.status_code, 'role="alert"' in page.text, 'value="2"' in page.text) == (422, True, True)
+
+
+def test_a_field_and_a_setting_that_differ_are_refused(folders, coordinator):
+    folders.start()
+    form = FORM | {"rounds": "3", "purpose": "Why"}
+    for setting, values in {
+        "privacy.epsilon = 3": "2 and as 3",
+        "privacy={epsilon=3}": "2 and as 3",
+        "rounds=5": "3 and as 5",
+        "study.purpose=How": "Why and as How",
+        "name=third": "second and as third",
+    }.items():
+        page = coordinator.post("derive", **form, settings=setting)
+        assert (page.status_code, f"given twice, as {values}" in text(page)) == (422, True)
+    assert coordinator.post("derive", **form, settings="privacy.epsilon=2.0").status_code == 200
+
+
+def test_a_study_needs_a_member_and_may_have_only_one(folders, coordinator):
+    folders.start()
+    assert "tick at least one" in text(coordinator.post("derive", **FORM | {"included": []}))
+    assert re.search(r"to suit 1 client\b", text(coordinator.post("derive", **FORM | {"included": ["alder"]})))

@@ -1,0 +1,112 @@
+"""Each guard, against a console that the test has started."""
+
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
+
+import pytest
+
+from fedbucket.console.guard import COOKIE, Guard
+from fedbucket.console.pages import REQUEST_LIMIT
+from fedbucket.console.server import serve_console
+from fedbucket.exchange.errors import FedbucketError, SettingsError
+from tests.support.ui.visitor import ORIGIN, STUDY, Visitor, approval_form, list_files, text
+
+
+def list_addresses(visitor, method):
+    rules = [rule for rule in visitor.app.url_map.iter_rules() if method in rule.methods]
+    return [rule.build({"name": STUDY, "file": "console.css"})[1].partition("?")[0] for rule in rules]
+
+
+def test_without_the_cookie_every_page_is_refused_and_reveals_nothing(alder, coordinator):
+    for visitor in (alder, coordinator):
+        stranger = visitor.app.test_client()
+        stranger.set_cookie(COOKIE, visitor.guard.csrf_token)
+        answers = [stranger.get(each) for each in ["/", "/?secret=é", *list_addresses(visitor, "GET")]]
+        form = {"csrf": visitor.guard.csrf_token}
+        answers += [stranger.post(each, data=form, headers=ORIGIN) for each in list_addresses(visitor, "POST")]
+        assert len(answers) > 10
+        assert {answer.status_code for answer in answers} == {403}
+        assert not any(visitor.guard.prefix in answer.text or "Set-Cookie" in answer.headers for answer in answers)
+
+
+def test_the_secret_is_exchanged_for_a_cookie_that_scripts_and_other_paths_do_not_get(alder):
+    answer = alder.app.test_client().get(f"/?secret={alder.guard.secret}")
+    assert (answer.status_code, answer.location) == (303, f"{alder.guard.prefix}/")
+    assert {"HttpOnly", "SameSite=Lax", f"Path={alder.guard.prefix}"} <= set(answer.headers["Set-Cookie"].split("; "))
+    assert alder.guard.secret not in answer.headers["Set-Cookie"]
+
+
+def test_the_link_for_the_browsers_command_line_works_once(alder):
+    link = f"/?secret={alder.guard.issue_single_use_secret()}"
+    assert [alder.app.test_client().get(link).status_code for _ in range(2)] == [303, 403]
+
+
+@pytest.mark.parametrize(
+    ("host", "status"),
+    [("127.0.0.1:9000", 303), ("example.org", 403), ("localhost.example.org", 403), ("localhost:1@example.org", 403)],
+)
+def test_only_a_loopback_host_name_is_answered(alder, host, status):
+    assert alder.browser.get(f"/?secret={alder.guard.secret}", headers={"Host": host}).status_code == status
+
+
+def test_a_declared_proxy_is_answered_with_a_secure_cookie(folders):
+    visitor = Visitor(folders.file("alder"), "https://console.example.org/")
+    answer = visitor.browser.get(f"/?secret={visitor.guard.secret}", headers={"Host": "console.example.org"})
+    assert "; Secure" in answer.headers["Set-Cookie"]
+    with pytest.raises(SettingsError, match="https"):
+        Guard(str, "http://console.example.org")
+
+
+@pytest.mark.parametrize(
+    ("origin", "has_token"),
+    [(None, True), ("null", True), ("http://localhost:81", True), ("http://localhost", False)],
+)
+def test_a_post_needs_the_consoles_origin_and_its_token(folders, alder, origin, has_token):
+    form = approval_form(folders, folders.start()) | {"csrf": alder.guard.csrf_token if has_token else "wrong"}
+    before = list_files(folders.root)
+    for address in list_addresses(alder, "POST"):
+        assert alder.browser.post(address, data=form, headers={"Origin": origin} if origin else {}).status_code == 403
+    assert list_files(folders.root) == before
+
+
+def test_no_get_changes_anything(folders, alder, coordinator):
+    folders.start()
+    folders.approve("alder")
+    before = list_files(folders.root)
+    for visitor in (alder, coordinator):
+        for address in {*list_addresses(visitor, "GET"), *list_addresses(visitor, "POST")}:
+            assert visitor.browser.get(address, query_string={"csrf": visitor.guard.csrf_token}).status_code < 500
+    assert alder.get("review").status_code == 405
+    assert list_files(folders.root) == before
+
+
+def test_pages_allow_no_inline_code_and_documents_no_script(folders, alder):
+    folders.start()
+    page, sheet = (each.headers["Content-Security-Policy"] for each in (alder.overview(), alder.post("sheet")))
+    assert all("default-src 'none'" in policy and "frame-ancestors 'none'" in policy for policy in (page, sheet))
+    assert "unsafe" not in page
+    assert "script-src" not in sheet
+    assert alder.overview().headers["Cache-Control"] == "no-store"
+
+
+def test_the_parents_text_stays_text(folders, alder, coordinator):
+    purpose = "<script>alert(1)</script> {{ 7 * 7 }}"
+    folders.start(terms={"purpose": purpose})
+    for page in (alder.get(), alder.post("review"), alder.post("sheet"), coordinator.get(), coordinator.get("derive")):
+        assert "<script>alert" not in page.text
+        assert purpose in text(page)
+
+
+def test_an_invalid_study_name_is_not_found(alder):
+    assert alder.get(study="..").status_code == 404
+
+
+def test_the_server_listens_on_loopback_and_refuses_a_large_upload_before_its_body(folders):
+    with serve_console(str(folders.file("alder"))) as console:
+        assert console.address[0] == urlsplit(console.link).hostname == "127.0.0.1"
+        connection = HTTPConnection(*console.address, timeout=30)
+        connection.request("POST", "/", headers={"Content-Length": str(REQUEST_LIMIT + 1)})
+        assert connection.getresponse().status == 413
+        connection.close()
+        with pytest.raises(FedbucketError, match="cannot listen"), serve_console("client.toml", console.address[1]):
+            pass

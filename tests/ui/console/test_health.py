@@ -1,0 +1,124 @@
+"""A member's console shows its own client's failure, and the client retries as soon as that may help."""
+
+import os
+import re
+import time
+
+import pytest
+
+from fedbucket.exchange import keys
+from fedbucket.exchange.errors import TaskError
+from fedbucket.exchange.stores import exists
+from fedbucket.operations.health import Health, HealthFolder, Problem
+from tests.support.studies.polling import Enough, run_client
+from tests.support.ui.visitor import COUNT, ORIGIN, Visitor, list_files, text
+
+pytestmark = pytest.mark.lengthy
+
+
+@pytest.fixture
+def rows(folders):
+    """The path of alder's table, which is moved away after a count has started."""
+    folders.start(table=COUNT, rounds=1)
+    folders.approve("alder"), folders.approve("birch")
+    folders.entries.pop(0)  # `step` then leaves alder alone
+    folders.step(2)
+    path = folders.root / "alder/rows.csv"
+    path.rename(path.with_name("moved.csv"))
+    return path
+
+
+def has_answered(folders):
+    return exists(folders.bucket, str(keys.Answer("grove.first", "alder", 0)))
+
+
+def ask_to_retry(visitor):
+    return visitor.browser.post(
+        f"{visitor.guard.prefix}/retry", data={"csrf": visitor.guard.csrf_token}, headers=ORIGIN
+    )
+
+
+def test_only_the_member_sees_the_error_and_a_restored_table_is_used_within_seconds(
+    folders, alder, coordinator, rows, monkeypatch, caplog
+):
+    pages, pauses = {}, []
+
+    def between_polls(number, seconds):
+        pauses.append(seconds)
+        if number == 3:
+            pages.update(overview=text(alder.overview()), study=text(alder.get()))
+            pages["coordinator"] = text(coordinator.overview()) + text(coordinator.get())
+            rows.with_name("moved.csv").rename(rows)
+        if has_answered(folders) or number == 10:
+            pages["afterwards"] = text(alder.overview())
+            raise Enough
+
+    run_client(folders, monkeypatch, between_polls)
+    for page in (pages["overview"], pages["study"]):
+        assert re.search(r"running, but has failed\. Last poll \d+ s ago.*rows\.csv.*Next attempt in 9 min", page)
+    assert "rows.csv" not in pages["coordinator"]
+    assert not any(b"rows.csv" in content for content in list_files(folders.root / "parent").values())
+    assert has_answered(folders)
+    assert sum(pauses[3:-1]) <= 3
+    assert "Our client is running. Last poll" in pages["afterwards"]
+    assert "retrying" not in caplog.text  # once at every poll would bury the error
+    assert "Our client is not running" in text(alder.overview())
+
+
+def test_a_table_that_is_still_being_written_is_not_read(folders, rows, monkeypatch):
+    lines = rows.with_name("moved.csv").read_text().splitlines()
+
+    def between_polls(number, _):
+        if number == 5:
+            raise Enough
+        rows.write_text("\n".join(lines[: 50 * (number + 1)]))
+
+    run_client(folders, monkeypatch, between_polls)
+    assert not has_answered(folders)
+
+
+def test_try_now_retries_a_failure_that_no_file_shows(folders, alder, rows, monkeypatch):
+    rows.with_name("moved.csv").rename(rows)
+    assert ask_to_retry(alder).status_code == 409
+    answered = []
+
+    def fail(*_):
+        raise TaskError("the disk is full")
+
+    with monkeypatch.context() as broken:
+        broken.setattr("fedbucket.learners.sums.table_sums.TableSums.__call__", fail)
+
+        def between_polls(number, _):
+            answered.append(has_answered(folders))
+            broken.undo()
+            if number == 2:
+                assert "Try now" in text(alder.overview())
+                assert ask_to_retry(alder).status_code == 303
+            if number == 3:
+                raise Enough
+
+        run_client(folders, monkeypatch, between_polls)
+    assert answered == [False, False, False, True]
+
+
+def test_a_deployed_members_console_shows_that_its_function_has_failed(folders):
+    folders.start(table=COUNT, rounds=1)
+    folders.approve("alder"), folders.approve("birch")
+    folders.step()
+    (folders.root / "birch/rows.csv").unlink()
+    with pytest.raises(ExceptionGroup):
+        folders.step(3)
+    page = text(Visitor(folders.file("birch")).overview())
+    assert re.search(r"runs in the cloud\. grove.first: it has failed in round 1", page)
+
+
+def test_one_error_of_several_studies_is_shown_once(folders, alder):
+    problems = [Problem(subject=name, message="rows.csv is gone", retry_at=None) for name in ("grove.a", "grove.b")]
+    health = Health(polled_at=time.time() - 65, problems=tuple(problems))
+    folder = HealthFolder.of_client(folders.file("alder"), os.environ)
+    with folder.mark_running():
+        folder.write(health)
+    page = text(alder.overview())
+    assert page.count("rows.csv is gone") == 1
+    assert "grove.a and grove.b" in page
+    assert re.search(r"Last poll \d+ s ago", page)

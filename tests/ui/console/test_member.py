@@ -1,0 +1,143 @@
+"""A member decides in the console, under the rules of the commands."""
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from fedbucket.client.studies.approvals import find_approval
+from fedbucket.consortium.member_access import read_own_decision
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import Decision
+from fedbucket.exchange.documents import find
+from fedbucket.exchange.errors import StoreUnavailable
+from fedbucket.exchange.stores.file import FileStore
+from tests.support.studies.member_folders import PRIVACY, MemberFolders, read_json, run
+from tests.support.studies.newer_studies import LATER, publish_later
+from tests.support.ui.visitor import STUDY, Visitor, approval_form, text
+
+
+def decision(folders, client="alder"):
+    return read_own_decision(folders.member(client), STUDY)
+
+
+@pytest.mark.parametrize("client", ["alder", "birch"])
+def test_an_approval_records_the_name_and_reserves_the_budget(folders, client):
+    settings, visitor = folders.start(), Visitor(folders.file(client))
+    assert "1 study needs your decision" in text(visitor.overview())
+    assert "The local data fit" in text(visitor.post("review"))
+    assert visitor.post("approve", **approval_form(folders, settings)).status_code == 200
+    approval = find_approval(folders.member(client), STUDY)
+    assert (approval.approver, approval.expires_at - approval.decided_at) == ("Dr Ash", 30 * 86400)
+    assert "50 % left 0 % used, 50 % reserved" in text(visitor.overview())
+    assert "Shares add up, and ε values do not" in text(visitor.overview())
+
+
+def test_the_fingerprint_is_only_on_its_own_page(folders, alder):
+    form = approval_form(folders, folders.start()) | {"fingerprint": "0000"}
+    assert folders.fingerprint not in alder.post("review").text + alder.post("approve", **form).text
+    assert folders.fingerprint.replace("-", " ") in text(alder.post("fingerprint"))
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"digest": "0" * 64}, {"fingerprint": ""}, {"fingerprint": "1234"}, {"decider": " "}, {"days": "0"}]
+)
+def test_an_approval_with_a_wrong_answer_records_nothing(folders, alder, wrong):
+    assert alder.post("approve", **approval_form(folders, folders.start()) | wrong).status_code == 409
+    assert (decision(folders), folders.reservations("alder")) == ("undecided", [])
+
+
+def test_a_partial_approval_needs_the_answer_to_the_question_that_holds_now(tmp_path):
+    folders = MemberFolders(tmp_path, budget=3.5)
+    form, alder = approval_form(folders, folders.start()), Visitor(folders.file("alder"))
+    rounds = read_json("approve", folders.file("alder"), "--show")["cost"]["affordable_rounds"]
+    total = read_json("status", folders.file("alder"))["rounds"]
+    question = "The budget pays for only {} of {} rounds. Approve those?".format
+    assert question(rounds, total) in text(alder.post("review"))
+    assert alder.post("approve", **form, confirmed=question(rounds + 1, total)).status_code == 409
+    assert alder.post("approve", **form, confirmed=question(rounds, total)).status_code == 200
+    assert find_approval(folders.member("alder"), STUDY).rounds == rounds
+
+
+def test_another_unit_needs_a_budget_of_its_own(folders, alder):
+    form = approval_form(folders, folders.start(privacy=PRIVACY | {"adjacency": "replace-one"}))
+    assert "Total ε to grant" in text(alder.post("review"))
+    assert alder.post("approve", **form).status_code == 409
+    assert alder.post("approve", **form, other_budget="5").status_code == 200
+    assert find_approval(folders.member("alder"), STUDY).other_budget.epsilon == 5
+
+
+def test_a_double_click_approves_once(folders, alder):
+    form = approval_form(folders, folders.start())
+    with ThreadPoolExecutor(2) as pool:
+        first, second = sorted(
+            pool.map(lambda _: alder.post("approve", **form), range(2)), key=lambda each: each.status
+        )
+    assert (first.status_code, second.status_code) == (200, 409)
+    assert "already decided on grove.first: approved" in text(second)
+    assert len(folders.reservations("alder")) == 1
+
+
+def test_a_study_that_ended_during_the_review_is_not_approved(folders, alder):
+    form = approval_form(folders, folders.start())
+    alder.post("review")
+    run("stop", "--parent", folders.bucket.url, "--yes")
+    assert "no longer waits for approvals" in text(alder.post("approve", **form))
+    assert (decision(folders), folders.reservations("alder")) == ("undecided", [])
+
+
+def test_a_refusal_reaches_the_coordinator_with_its_code(folders, alder, coordinator):
+    form = approval_form(folders, folders.start())
+    assert alder.post("decline", **form, code="ready").status_code == 400
+    assert alder.post("decline", **form | {"digest": ""}, code="data").status_code == 409
+    assert alder.post("decline", **form, code="data").status_code == 200
+    assert "alder declined (data)" in text(coordinator.get())
+
+
+def test_an_unreachable_bucket_gets_a_clear_page_and_does_not_prevent_a_withdrawal(folders, alder, monkeypatch):
+    alder.post("approve", **approval_form(folders, folders.start()))
+
+    def cut(method):
+        def call(store, *arguments, **options):
+            if store.url == folders.bucket.url:
+                raise StoreUnavailable(f"{store.url}: no answer")
+            return method(store, *arguments, **options)
+
+        return call
+
+    for name in ("read", "list", "stat", "create"):
+        monkeypatch.setattr(FileStore, name, cut(getattr(FileStore, name)))
+    assert "can still withdraw from grove.first" in text(alder.overview())
+    for page in (alder.get(), alder.post("review")):
+        assert (page.status_code, "cannot be reached" in text(page)) == (503, True)
+    assert "It cannot rejoin" in text(alder.get("withdraw"))
+    assert "has not been informed yet" in text(alder.post("withdraw", decider="Dr Ash"))
+    assert (decision(folders), folders.reservations("alder")) == ("withdrawn", [])
+
+
+@pytest.mark.parametrize(("quorum", "warning"), [(2, "This ends the study for all"), (1, "If too few remain")])
+def test_a_withdrawal_says_what_it_ends_and_shows_who_decided(folders, alder, quorum, warning):
+    alder.post("approve", **approval_form(folders, folders.start(round={"quorum": quorum, "deadline": "1h"})))
+    assert warning in text(alder.get("withdraw"))
+    alder.post("withdraw", decider="Dr Elm")
+    for page in ("review", "sheet"):
+        assert re.search(r"by Dr Ash .* Withdrawn by Dr Elm on [\d-]+ [\d:]+ UTC", text(alder.post(page)))
+
+
+def test_repeated_rows_get_a_question_and_its_consequence(folders, alder):
+    folders.start()
+    assert re.search(r"one person\? If so, a person with \d+ rows", text(alder.post("review")))
+
+
+@pytest.mark.parametrize("client", ["alder", "birch"])
+def test_a_member_that_is_too_old_for_a_study_can_decline_it(folders, client):
+    digest, visitor = publish_later(folders, folders.start()), Visitor(folders.file(client))
+    for page in (visitor.get(study=LATER), visitor.post("review", study=LATER)):
+        assert re.search("needs fedbucket 9.1.0.*Decline without upgrading", text(page))
+        assert f'value="{digest}"' in page.text
+    form = {"code": "declined", "decider": "Dr Ash"}
+    assert visitor.post("decline", study=LATER, digest="0" * 64, **form).status_code == 409
+    assert visitor.post("decline", study=LATER, digest=digest, **form).status_code == 200
+    folders.sweep(client)
+    assert find(folders.bucket, str(keys.Decision(LATER, client)), Decision).answer == "declined"
+    assert "Decline without" not in text(visitor.get(study=LATER))

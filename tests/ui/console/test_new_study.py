@@ -1,0 +1,247 @@
+"""The coordinator proposes any table study in a form, by the code of `start`."""
+
+import html
+import io
+import re
+
+import lxml.html
+import pytest
+import tomlkit
+from werkzeug.datastructures import MultiDict
+
+from fedbucket.exchange.consortium import list_studies
+from fedbucket.exchange.public import read_settings
+from tests.support.studies.member_folders import run
+from tests.support.ui.hospitals import AGE, DIED, DRAFT, KIDNEY, MONTHS, READMITTED, Hospitals
+from tests.support.ui.visitor import ORIGIN, Visitor, text
+
+pytestmark = pytest.mark.lengthy
+
+MEMBERS = ["basel", "genoa", "lyon"]
+ODDS = {"kind": "odds", "event": f"{READMITTED}:1", "inputs": [AGE, KIDNEY]}
+SURVIVAL = {"kind": "survival", "event": f"{DIED}:1", "time": MONTHS, "grid": "12, 24", "inputs": [KIDNEY, MONTHS]}
+SCORE = {"kind": "validation", "validated": "a score", "event": f"{READMITTED}:1"}
+
+
+@pytest.fixture(scope="module")
+def hospitals(tmp_path_factory):
+    hospitals = Hospitals(tmp_path_factory.mktemp("form"), MEMBERS, rows=150)
+    hospitals.parent("start federation.toml --purpose Pilot --name pilot")
+    return hospitals
+
+
+@pytest.fixture(scope="module")
+def coordinator(hospitals):
+    return Visitor(hospitals.url)
+
+
+def post(visitor, page, fields):
+    data = fields.to_dict(flat=False) if isinstance(fields, MultiDict) else dict(fields)
+    data["csrf"] = visitor.guard.csrf_token
+    return visitor.browser.post(f"{visitor.guard.prefix}/{page}", data=data, headers=ORIGIN)
+
+
+def read_hidden(page):
+    form = page.text.split("<form")[-2 if "Propose it?" in page.text else -1]
+    pairs = re.findall(r'<input type="hidden" name="([^"]+)" value="([^"]*)"', form)
+    return MultiDict([(name, html.unescape(value)) for name, value in pairs])
+
+
+def check(visitor, **fields):
+    usual = {"source": "pilot", "purpose": "Why?", "included": MEMBERS, "privacy": "suggested", "kind": "count"}
+    return post(visitor, "new", usual | fields)
+
+
+def propose(hospitals, visitor, **fields):
+    """Publish what the preview shows, and return its settings."""
+    preview = check(visitor, **fields)
+    assert preview.status_code == 200, text(preview)[:600]
+    hidden = read_hidden(preview)
+    hidden["allow_weaker"] = "yes"
+    assert post(visitor, "new/propose", hidden).status_code == 200
+    return read_settings(hospitals.store, f"cardio.{hidden['chosen_name']}")
+
+
+def test_nothing_is_published_but_what_was_shown_and_a_double_click_publishes_it_once(hospitals, coordinator):
+    before = list_studies(hospitals.store, "cardio")
+    hidden = read_hidden(check(coordinator, new_name="once"))
+    assert post(coordinator, "new/propose", hidden.to_dict(flat=False) | {"purpose": "Other"}).status_code == 409
+    assert list_studies(hospitals.store, "cardio") == before
+    assert [post(coordinator, "new/propose", hidden).status_code for _ in range(2)] == [200, 200]
+    assert list_studies(hospitals.store, "cardio") == sorted([*before, "cardio.once"])
+
+
+@pytest.mark.parametrize("file", ["federation.toml", "cardio.invitation.json"])
+def test_an_uploaded_file_gives_the_study_that_the_command_proposes(hospitals, coordinator, file):
+    name = file.partition(".")[0]
+    form = post(coordinator, "new", {"upload": (io.BytesIO((hospitals.root / "parent" / file).read_bytes()), file)})
+    fields = {"draft": read_hidden(form)["draft"], "kind": "baseline", "described": list("01234"), "by": KIDNEY}
+    own = propose(hospitals, coordinator, new_name=name, **fields)
+    options = "--statistics --by kidney_disease --set table.outcome_required=false"
+    hospitals.parent(f"start federation.toml --purpose Why? --name {name}-2 {options}")
+    typed = read_settings(hospitals.store, f"cardio.{name}-2")
+    assert own.model_dump(exclude={"name"}) == typed.model_dump(exclude={"name"})
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff\x00", b"{}", b"name = 1", DRAFT.partition("[table]")[0].encode()])
+def test_another_file_is_refused_under_its_own_name(coordinator, content):
+    page = post(coordinator, "new", {"upload": (io.BytesIO(content), "notes.txt")})
+    assert (page.status_code, "Invitation or draft: notes.txt" in text(page)) == (422, True)
+
+
+def test_each_kind_gets_its_fields_and_its_epsilon(hospitals, coordinator):
+    adults = {"column": [AGE, ""], "condition": [">=", "="], "value": ["65", ""]}
+    count = propose(hospitals, coordinator, per_site="yes", **adults)
+    assert (count.table.model, count.guarantee.epsilon, count.secure_aggregation) == ("counts", 0.5, None)
+    assert count.table.include["age"].at_least == 65
+    table = propose(hospitals, coordinator, kind="baseline", described=[AGE, KIDNEY])
+    assert (list(table.table.columns), table.guarantee.epsilon) == (["age", "kidney_disease"], 1)
+    assert (count.table.outcome, table.table.outcome) == (None, None)
+    odds = propose(hospitals, coordinator, **ODDS | {"event": f"{DIED}:0", "main": KIDNEY, "site_effects": "yes"}).table
+    assert (odds.target, odds.positive_class, list(odds.features)) == ("died", "no", ["age", "kidney_disease"])
+    assert (odds.glm.main_input, sorted(odds.glm.site_effects)) == ("kidney_disease", MEMBERS)
+    curves = propose(hospitals, coordinator, **SURVIVAL, privacy="other", epsilon="3")
+    assert (curves.table.survival.grid, list(curves.table.features)) == ((12, 24), ["kidney_disease"])
+    assert (curves.guarantee.epsilon, curves.secure_aggregation is not None) == (3, True)
+    model = propose(hospitals, coordinator, kind="prediction", target=DIED, inputs=[AGE, READMITTED], source="pilot")
+    assert (model.table.target, list(model.table.features)) == ("died", ["age", "readmitted"])
+    score = propose(hospitals, coordinator, **SCORE, score='link = "logit"\ncoefficients = { age = 0.01 }')
+    assert (score.table.validation.score.coefficients, score.guarantee.epsilon) == ({"age": 0.01}, 2)
+
+
+def test_a_studys_criteria_return_in_the_form_and_any_kind_can_follow_any_other(hospitals, coordinator):
+    criteria = {"column": [KIDNEY, AGE], "condition": ["in", "<"], "value": ["no, yes", "90"]}
+    earlier = propose(hospitals, coordinator, **SURVIVAL, **criteria, new_name="narrow")
+    form = coordinator.browser.get(f"{coordinator.guard.prefix}/new?source=narrow").text
+    values = [html.unescape(value) for value in re.findall(r'name="value" value="([^"]*)"', form)]
+    places = {name: str(place) for place, name in enumerate(earlier.table.columns)}
+    again = {"column": [places[name] for name in earlier.table.include], "value": values}
+    again["condition"] = ["in" if name == "kidney_disease" else "<" for name in earlier.table.include]
+    fields = {"kind": "baseline", "described": list(places.values()), "source": "narrow"}
+    assert propose(hospitals, coordinator, **fields, **again).table.include == earlier.table.include
+
+
+def test_the_preview_forecasts_withheld_intervals_and_shows_the_members_review(coordinator):
+    page = text(check(coordinator, **ODDS, event_rate="2", site_effects="yes"))
+    assert re.search(r"Intervals are likely to be withheld.* 2 %", page)
+    assert page.count("likely to be withheld") == 1
+    assert "Site effects make each site's size" in page
+    assert "Leaves us Sums with noise" in page
+
+
+def test_a_new_regression_is_adjusted_for_site_unless_it_cannot_afford_that(coordinator):
+    form = coordinator.browser.get(f"{coordinator.guard.prefix}/new?source=pilot").text
+    assert re.search(r'name="site_effects"[^>]*value="auto"[^>]*checked', form)
+    assert "not adjusted for site" in text(check(coordinator, **ODDS, event_rate="2", site_effects="auto"))
+    assert "reveals each site's size" in text(check(coordinator, **ODDS, privacy="none", site_effects="auto"))
+    assert "own estimate" in text(check(coordinator, **ODDS, main=KIDNEY, privacy="none", per_site="yes"))
+
+
+def test_weaker_protection_than_the_source_must_be_accepted(coordinator):
+    preview = check(coordinator, privacy="none", new_name="exact")
+    assert "This study has no differential privacy" in text(preview)
+    assert "weaker protection" in text(post(coordinator, "new/propose", read_hidden(preview)))
+
+
+@pytest.mark.parametrize(
+    ("fields", "problem"),
+    [
+        ({"purpose": " "}, "Purpose: is missing"),
+        ({"new_name": "A b"}, "Name: expected lower-case"),
+        ({"new_name": "pilot"}, "Name: cardio.pilot exists already"),
+        ({"included": []}, "Members: tick at least one"),
+        ({"table": "births"}, "Table: 'births' is not offered by basel, genoa and lyon"),
+        ({"column": AGE, "condition": ">=", "value": "old"}, "Include only rows where: .*expected a number"),
+        ({"column": "", "condition": ">=", "value": "65"}, "Include only rows where: give each"),
+        ({"privacy": "other", "epsilon": "nan"}, "ε: expected a number above 0"),
+        ({"settings": "privacy.epsilon=3"}, "Other settings: privacy.epsilon has a field"),
+        ({"settings": "study.table=x"}, "study.table: cannot be set"),
+        (ODDS | {"inputs": [READMITTED]}, "Inputs: tick at least one"),
+        (ODDS | {"main": MONTHS}, "Main input: tick 'months'"),
+        (SURVIVAL | {"grid": ""}, "Estimate at: is missing"),
+        (SURVIVAL | {"grid": "24 12"}, "Estimate at: "),
+        ({"kind": "prediction", "target": DIED, "inputs": [AGE], "method": "trees"}, r"Model: trees .*\(see Privacy\)"),
+        (SCORE | {"score": "link ="}, "Published score: expected TOML"),
+        (SCORE | {"score": 'link = "logit"\ncoefficients = { weight = 1 }'}, "Published score: .*got 'weight'"),
+        ({"kind": "validation", "validated": "cardio.pilot"}, "has not finished"),
+    ],
+)
+def test_a_mistake_returns_the_form_with_its_field_and_without_flags(coordinator, fields, problem):
+    page = check(coordinator, **fields)
+    alert = html.unescape(re.search(r'role="alert">(.*?)</p>', page.text, re.DOTALL)[1])
+    assert (page.status_code, "Check the study" in page.text) == (422, True)
+    assert re.search(problem, alert)
+    assert "--" not in alert
+
+
+def read_form(page):
+    """Return what a browser would post from the form of a new study."""
+    form = next(form for form in lxml.html.fromstring(page.text).forms if "purpose" in form.inputs)
+    return MultiDict(form.form_values()).to_dict(flat=False)
+
+
+TERMS = {"inputs": ["kidney_disease", "log(age)"], "interactions": [["log(age)", "kidney_disease"]], "version": 2}
+ANALYSES = {
+    "logistic": {"glm": TERMS | {"family": "binomial", "main_input": "log(age)", "site_effects": ["c0"], "ridge": 2.0}},
+    "cox": {
+        "survival": TERMS
+        | {"time": "months", "event": "yes", "grid": [12.0], "group": "kidney_disease", "ties": "breslow"}
+    },
+    "poisson": {"glm": TERMS | {"family": "poisson", "robust": True}},
+}
+
+
+@pytest.mark.parametrize("name", ANALYSES)
+def test_the_form_keeps_the_whole_of_an_uploaded_draft(hospitals, coordinator, name):
+    draft = tomlkit.parse(DRAFT).unwrap() | {"rounds": 13, "privacy": {"mechanism": "none"}}
+    draft |= {"client": [{"id": "c0", "examples": 100}], "round": {"quorum": 1, "deadline": "3h"}}
+    table = draft["table"]
+    table.pop("holdout", None)
+    table |= ANALYSES[name] | {"model": next(iter(ANALYSES[name])), "noun": "patient"}
+    if name == "poisson":
+        table |= {"task": "regression", "target": "months"}
+    used = {"age", "kidney_disease", table["target"], "months" if name == "cox" else None}
+    table["columns"] = {heading: column for heading, column in table["columns"].items() if heading in used}
+    table["columns"]["kidney_disease"] |= {"label": "CKD", "reference": "yes"}
+    file = hospitals.root / "parent" / f"{name}.toml"
+    file.write_text(tomlkit.dumps(draft))
+    hospitals.parent(f"start {file.name} --purpose Why? --name {name}-2")
+    form = read_form(post(coordinator, "new", {"upload": (io.BytesIO(file.read_bytes()), file.name)}))
+    own = propose(hospitals, coordinator, **form | {"purpose": "Why?", "new_name": name})
+    typed = read_settings(hospitals.store, f"cardio.{name}-2")
+    assert own.model_dump(exclude={"name"}) == typed.model_dump(exclude={"name"})
+
+
+def test_the_form_sets_labels_and_reference_levels(hospitals, coordinator):
+    words = {f"label-{AGE}": "Age at entry", f"unit-{AGE}": "years", f"reference-{KIDNEY}": "1"}
+    columns = propose(hospitals, coordinator, **ODDS, **words).table.columns
+    assert (columns["age"].label, columns["age"].unit) == ("Age at entry", "years")
+    assert columns["kidney_disease"].reference == "yes"
+
+
+def test_another_table_does_not_get_the_columns_of_this_one(hospitals, coordinator):
+    for member in MEMBERS:
+        data = hospitals.root / member / "wards.csv"
+        data.write_text(f"age,{member}\n50,no\n")
+        run(
+            "offer",
+            data.with_name("client.toml"),
+            "--table",
+            "wards",
+            "--data",
+            data,
+            "--yes",
+            env={"XDG_STATE_HOME": str(data.parent)},
+        )
+    assert "not of 'wards'" in text(check(coordinator, table="wards"))
+    fields = {"kind": "baseline", "described": [AGE, KIDNEY], "same_columns": "yes", "new_name": "wards"}
+    propose(hospitals, coordinator, table="wards", **fields)
+    assert read_form(check(coordinator, table="wards"))["source"] == ["cardio.wards"]
+
+
+def test_a_prediction_has_pairs_and_site_effects_unless_a_box_turns_them_off(hospitals, coordinator):
+    fields = {"kind": "prediction", "target": READMITTED, "inputs": [AGE, KIDNEY]}
+    default = propose(hospitals, coordinator, **fields).table
+    plain = propose(hospitals, coordinator, **fields, no_pairs="yes", no_site_effects="yes").table
+    assert (default.pairs, default.site_effects) == ("auto", True)
+    assert (plain.pairs, plain.site_effects) == (False, False)

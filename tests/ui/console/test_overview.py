@@ -1,0 +1,94 @@
+"""The overviews of a consortium that has run a few studies."""
+
+import re
+
+import pytest
+
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import Members
+from fedbucket.exchange.stores import open_store
+from tests.support.studies.member_folders import ID, PRIVACY, MemberFolders, read_json
+from tests.support.ui.visitor import COUNT, Visitor, finish, text
+
+pytestmark = pytest.mark.lengthy
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory):
+    folders = MemberFolders(tmp_path_factory.mktemp("year"), budget=10.0)
+    count = {"table": COUNT, "rounds": 1}
+    finish(folders, study="b-old", terms={"purpose": "How many?"}, privacy=PRIVACY | {"epsilon": 2.0}, **count)
+    finish(folders, study="c-next", terms={"purpose": "And again?"}, **count)
+    finish(folders, study="exact", terms={"purpose": "Exactly?"}, privacy={"mechanism": "none"}, **count)
+    folders.start("a-new")
+    return folders
+
+
+@pytest.mark.parametrize("party", ["alder", "birch", "coordinator"])
+def test_studies_have_their_purpose_kind_date_state_and_answer_with_the_newest_first(folders, party):
+    visitor = Visitor(folders.bucket.url if party == "coordinator" else folders.file(party))
+    page = text(visitor.overview()).partition("Answer")[2]
+    assert re.findall(r"grove\.([\w-]+) [CNP]", page)[:4] == ["a-new", "exact", "c-next", "b-old"]
+    row = r"Exactly\? grove.exact No differential privacy Count (rows.csv )?\d+ \w+ \d{4} Finished 800 rows"
+    assert re.search(row, page)
+    by_purpose = text(visitor.browser.get(f"{visitor.guard.prefix}/?sort=purpose")).partition("Answer")[2]
+    assert by_purpose.startswith(" And again?")
+
+
+def test_a_finished_studys_page_is_its_report(alder, coordinator):
+    for visitor in (alder, coordinator):
+        page = visitor.get(study="grove.exact")
+        assert re.search(r"Exactly\? 800 rows.* Methods", text(page))
+        assert "script-src" not in page.headers["Content-Security-Policy"]
+
+
+def test_a_budget_shows_each_studys_share_and_is_qualified_by_a_study_without_noise(alder):
+    page = text(alder.overview())
+    assert "Covers rows.csv No overall guarantee grove.exact used these data" in page
+    assert "For the other studies: 28 % used, nothing reserved, 72 % left" in page
+    assert "grove.b-old 2.0 6 % grove.c-next 4.0 21 % grove.exact No limit" in page
+
+
+def test_the_coordinator_sees_a_lower_bound_of_what_members_have_spent(folders, coordinator):
+    page = text(coordinator.overview())
+    bound = float(re.search(r"At least ε = ([\d.]+) per row, δ = 1e-5 , for 2 other studies", page)[1])
+    spent = read_json("studies", folders.file("alder"))["budget"]["epsilon_spent"]
+    assert spent - 0.1 < bound <= spent
+    assert "No overall guarantee. grove.exact" in page
+    assert "lower bounds" in page
+
+
+def test_the_coordinator_sees_each_members_sign_of_life_and_what_to_do_next(coordinator):
+    page = text(coordinator.overview())
+    assert re.search(r"alder Within the last hour \d+\.\d+\S* default table \(no size\) one decision", page)
+    assert "Next: ask alder and birch to decide" in page
+
+
+def test_an_empty_console_says_what_to_do_next(tmp_path):
+    bucket = open_store((tmp_path / "bucket").as_uri())
+    assert "Next: create a consortium" in text(Visitor(bucket.url).overview())
+    bucket.create(str(keys.Members("grove", 0)), Members(consortium="grove", id=ID, members=()).to_bytes())
+    assert "Next: admit the members" in text(Visitor(bucket.url).overview())
+    folders = MemberFolders(tmp_path)
+    assert "Next: run the parent" in text(Visitor(folders.bucket.url).overview())
+    assert "Next: wait for a first study" in text(Visitor(folders.file("alder")).overview())
+
+
+def test_studies_are_compared_side_by_side(alder, coordinator):
+    for visitor in (alder, coordinator):
+        address = f"{visitor.guard.prefix}/compare"
+        assert visitor.browser.get(address).text.count('name="study"') == 3
+        assert visitor.browser.get(f"{address}?study=grove.exact&chosen=yes").status_code == 422
+        assert visitor.browser.get(f"{address}?study=grove.exact&study=..").status_code == 404
+        page = text(visitor.browser.get(f"{address}?study=grove.exact&study=grove.b-old"))
+        assert re.search(r"Exactly\? 800 rows.*No differential privacy.*How many\?.*ε = 2 per row", page)
+        assert "privacy.mechanism none ornstein-uhlenbeck" in page
+
+
+def test_a_client_without_a_consortium_gets_its_federations_and_its_budget(tmp_path):
+    folders = MemberFolders(tmp_path, clients=("alder",))
+    own = folders.file("alder").read_text().partition("[[consortium]]")[0]
+    agreement = f'[[agreement]]\nfederation = "orchard"\ntask = "table"\nparent = "{folders.bucket.url}"\n'
+    folders.file("alder").write_text(own + agreement)
+    page = text(Visitor(folders.file("alder")).overview())
+    assert re.search(r"Our client has not run here.* orchard Not started .* 100 % left", page)

@@ -1,0 +1,45 @@
+"""A member personalises a study's model in the console, and scores with it."""
+
+import base64
+import io
+import re
+
+import pytest
+
+from tests.support.studies.member_folders import TABLE, MemberFolders, run
+from tests.support.ui.visitor import STUDY, Visitor, finish, list_files, text
+
+pytestmark = pytest.mark.lengthy
+
+
+def write_rows(folders, sick):
+    rows = [f"{sick},yes"] * 800 + [f"{sick},no"] * 200 + [f"{'no' if sick == 'yes' else 'yes'},no"] * 1000
+    (folders.root / "birch/rows.csv").write_text("\n".join(["smoker,sick", *rows]))
+
+
+def test_a_member_sees_its_gain_and_scores_with_its_own_model_while_nothing_is_sent(tmp_path):
+    folders = MemberFolders(tmp_path, clients=("birch",))
+    write_rows(folders, "yes")
+    finish(folders, table=TABLE, client=[{"id": "birch", "examples": 2000}], privacy={"mechanism": "none"}, rounds=4)
+    write_rows(folders, "no")  # now the study's model is wrong for this site
+    birch, before = Visitor(folders.file("birch")), list_files(tmp_path)
+    assert birch.address("personalize") in birch.get().text
+    assert birch.get("personalize").status_code == 200
+    assert birch.get("score?model=own").status_code == 404
+
+    page, file = text(birch.post("personalize")), tmp_path / f"birch/models/{STUDY}/personalized-birch.safetensors"
+    assert "is significantly better than the federated model" in page
+    assert "your better local model" in page
+    assert "not covered by differential privacy" in page
+    assert list_files(tmp_path) == before | {file: file.read_bytes()}
+    assert file.stat().st_mode & 0o777 == 0o600
+    run("client", "personalize", folders.file("birch"), "--out", tmp_path / "same.safetensors")
+    assert (tmp_path / "same.safetensors").read_bytes() == file.read_bytes()
+
+    assert birch.get("score?model=own").text.count('name="model" value="own"') == 2
+    risk = re.search(r"estimated risk is (\d+) %", text(birch.post("score/case", input0="0", model="own")))[1]
+    assert int(risk) == pytest.approx(80, abs=6)
+    for model, prediction in (("own", "yes"), ("", "no")):
+        scored = birch.post("score/table", table=(io.BytesIO(b"smoker\nno\n"), "new.csv"), model=model).text
+        assert base64.b64decode(re.search(r'base64,([^"]+)', scored)[1]).decode().split()[1].startswith(prediction)
+    assert Visitor(folders.bucket.url).post("personalize").status_code == 404

@@ -1,0 +1,109 @@
+"""How many bucket requests an overview makes, and that it remembers nothing that can change."""
+
+import shutil
+
+import pytest
+
+from fedbucket.aggregator import rounds as parent_rounds
+from fedbucket.client.studies import relay
+from fedbucket.client.studies.approvals import Approval
+from fedbucket.console.snapshot import Snapshot
+from fedbucket.exchange import keys
+from fedbucket.exchange.consortium import read_members
+from fedbucket.exchange.errors import AccessDenied, NotFound
+from fedbucket.exchange.public import read_settings
+from fedbucket.exchange.stores import open_store
+from fedbucket.exchange.stores.file import FileStore
+from fedbucket.exchange.stores.memory import MemoryStore
+from tests.support.studies.member_folders import PRIVACY, MemberFolders, run
+from tests.support.ui.visitor import COUNT, Visitor, finish, text
+
+MOST_REQUESTS = 100
+
+
+def approve_all(folders, names):
+    """Store approvals without reviews, each of which would read all earlier ones."""
+    member, members = folders.member("alder"), read_members(folders.bucket, "grove")
+    for name in names:
+        terms = {"settings_sha256": read_settings(folders.bucket, name).sha256, "answer": "ready", "members": members}
+        approval = Approval(federation=name, client="alder", approver="Ash", decided_at=0, expires_at=2**40, **terms)
+        member.approvals.create(str(keys.Approval(name)), approval.to_bytes())
+    relay.sweep(member)
+    parent_rounds.sweep(parent_rounds.Parent(folders.bucket, open_store, 540), names[0][-2:])
+
+
+def count_requests(monkeypatch):
+    requests = []
+
+    def counted(method):
+        def call(store, *arguments, **options):
+            requests.append((method.__name__, store.url.rpartition("/")[2], *arguments[:1]))
+            return method(store, *arguments, **options)
+
+        return call
+
+    for name in ("read", "read_into", "list", "stat", "folders"):
+        monkeypatch.setattr(FileStore, name, counted(getattr(FileStore, name)))
+    return requests
+
+
+@pytest.mark.lengthy
+def test_a_second_overview_of_50_studies_makes_at_most_100_requests(tmp_path, monkeypatch):
+    folders = MemberFolders(tmp_path, clients=("alder",))
+    monkeypatch.setattr(folders, "sweep", lambda client: None)
+    privacy = [PRIVACY | {"epsilon": 0.5}, {"mechanism": "none"}]
+    names = [
+        folders.start(f"study-{number:02}", table=COUNT, rounds=1, privacy=privacy[number % 10 == 0]).name
+        for number in range(49)
+    ]
+    approve_all(folders, names[:47])
+    relay.sweep(folders.member("alder"))
+    parent_rounds.sweep(parent_rounds.Parent(folders.bucket, open_store, 540), "last")
+    approve_all(folders, names[47:])
+    folders.start("study-49")
+    requests = count_requests(monkeypatch)
+    for visitor in (Visitor(folders.file("alder")), Visitor(folders.bucket.url)):
+        first = text(visitor.overview())
+        assert (first.count(" Finished "), first.count(" Running ")) == (47, 2)
+        requests.clear()
+        assert text(visitor.overview()).count(" Finished ") == 47
+        assert len(requests) <= MOST_REQUESTS
+
+
+@pytest.mark.lengthy
+def test_a_second_overview_shows_what_has_changed(folders, alder, coordinator):
+    folders.start(table=COUNT, rounds=1)
+    assert "Your decision" in text(alder.overview())
+    assert "0 of 2 approved" in text(coordinator.overview())
+    folders.approve("alder")
+    assert "50 % reserved" in text(alder.overview())
+    assert "1 of 2 approved" in text(coordinator.overview())
+    run("stop", "--parent", folders.bucket.url, "--yes")
+    folders.step()
+    assert "Stopped" in text(coordinator.overview())
+    assert "nothing reserved" in text(alder.overview())
+    (folders.root / "alder/state/ledger/data/000001.json").write_text("{}")
+    assert "was changed" in text(alder.overview())
+
+
+@pytest.mark.lengthy
+def test_a_bucket_that_was_emptied_is_not_shown_from_memory(tmp_path):
+    folders = MemberFolders(tmp_path)
+    finish(folders, table=COUNT, rounds=1)
+    coordinator = Visitor(folders.bucket.url)
+    assert " Finished " in text(coordinator.overview())
+    for path in tmp_path.iterdir():
+        shutil.rmtree(path)
+    MemberFolders(tmp_path).start(terms={"purpose": "Another question"})
+    assert "Another question grove.first Prediction model" in text(coordinator.overview())
+
+
+def test_a_snapshot_reads_single_objects_where_it_may_not_list(monkeypatch):
+    store = MemoryStore(lambda: 0.0)
+    store.create("a/one", b"1")
+    monkeypatch.setattr(store, "list", lambda prefix: (_ for _ in ()).throw(AccessDenied(prefix)))
+    snapshot = Snapshot(store, {}, {})
+    snapshot.group(["a/"])
+    assert snapshot.read("a/one") == b"1"
+    with pytest.raises(NotFound):
+        snapshot.stat("a/two")

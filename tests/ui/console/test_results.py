@@ -1,0 +1,128 @@
+"""A finished study in the console: its report, its downloads and its predictions."""
+
+import csv
+import io
+import re
+import tempfile
+from base64 import b64decode
+from zipfile import ZipFile
+
+import pytest
+from werkzeug.datastructures import FileStorage
+from werkzeug.test import encode_multipart
+
+import fedbucket
+from fedbucket.console.pages import UPLOAD_LIMIT
+from tests.support.studies.member_folders import TABLE, MemberFolders, run
+from tests.support.ui.visitor import ORIGIN, Visitor, finish, list_files, text
+
+pytestmark = pytest.mark.lengthy
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory):
+    folders = MemberFolders(tmp_path_factory.mktemp("finished"))
+    for client in ("alder", "birch"):
+        head, *rows = (path := folders.root / client / "rows.csv").read_text().splitlines()
+        path.write_text(
+            "\n".join(
+                [f"age,{head}", *(f"{30 + 40 * row.endswith('yes') + n % 20},{row}" for n, row in enumerate(rows))]
+            )
+        )
+    finish(folders, table=TABLE | {"columns": TABLE["columns"] | {"age": {"kind": "numeric", "range": [20, 100]}}})
+    return folders
+
+
+def upload(visitor, content, name="new.csv", **fields):
+    return visitor.post("score/table", table=(io.BytesIO(content), name), **fields)
+
+
+def predictions(page):
+    return b64decode(re.search(r"base64,([^\"]+)", page.text)[1]).decode()
+
+
+@pytest.mark.parametrize("client", ["alder", "birch"])
+def test_an_upload_is_scored_as_the_command_scores_it_and_is_not_kept(folders, client, tmp_path, monkeypatch):
+    content = b"id;age;smoker\n=1+1;71,5;yes\n<b>;33;no\n"
+    (table := tmp_path / "new.csv").write_bytes(content)
+    expected = run("predict", folders.file(client), table, "--keep", "id").stdout
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    before = list_files(folders.root) | list_files(tmp_path)
+    page = upload(Visitor(folders.file(client)), content, "../../new.csv", keep="id")
+    assert predictions(page) == expected
+    assert "<td>&lt;b&gt;</td>" in page.text
+    assert list_files(folders.root) | list_files(tmp_path) == before
+
+
+def test_a_typed_case_gets_the_prediction_of_the_downloaded_model(alder, tmp_path):
+    assert re.search(r"age The model knows [\d.]+ to [\d.]+ smoker Not known no yes", text(alder.get("score")))
+    (path := tmp_path / "model.safetensors").write_bytes(alder.get("model.safetensors").data)
+    risks = fedbucket.load(path).predict_proba({"age": [71.125, 35], "smoker": ["yes", "no"]})[:, 1]
+    pages = [alder.post("score/case", input0=age, input1=level) for age, level in [("71.125", "1"), ("35", "0")]]
+    typed = [float(next(csv.DictReader(io.StringIO(predictions(page))))["probability_yes"]) for page in pages]
+    assert typed == pytest.approx(risks)
+    assert typed[0] > typed[1]
+
+
+def test_a_case_outside_the_range_or_with_a_gap_gets_a_warning(alder):
+    assert "outside" in text(alder.post("score/case", input0="400", input1="1"))
+    assert 'class="problem"' in alder.post("score/case", input0="", input1="1").text
+
+
+@pytest.mark.parametrize("content", [b"", b"\x00\xff\x00", b"weight\n70\n", b"age,smoker\n" + b"900,yes\n" * 30])
+def test_an_unusable_upload_is_refused_under_its_own_name(alder, content):
+    page = upload(alder, content)
+    assert (page.status_code, "new.csv" in text(page)) == (422, True)
+
+
+def test_an_upload_over_the_limit_is_refused(alder):
+    fields = {"csrf": alder.guard.csrf_token, "table": FileStorage(io.BytesIO(b"x" * (UPLOAD_LIMIT + 1)), "new.csv")}
+    boundary, body = encode_multipart(fields)  # in memory: the test client would leave its temporary file open
+    headers = ORIGIN | {"Content-Type": f"multipart/form-data; boundary={boundary}"}
+    page = alder.browser.post(alder.address("score/table"), data=body, headers=headers)
+    assert (page.status_code, "up to 20 MB" in text(page)) == (413, True)
+
+
+def test_both_parties_get_the_report_of_the_command_and_the_tables(folders, alder, coordinator, tmp_path):
+    run("report", "--parent", folders.bucket.url, "--out", tmp_path / "report.html")
+    reports = (coordinator.get("report.html").text, (tmp_path / "report.html").read_text())
+    assert len({re.sub(r"document;base64,[^\"]+", "", each) for each in reports}) == 1  # a Word file holds the time
+    for visitor in (alder, coordinator):
+        assert "The model predicts sick = yes" in text(visitor.get())
+        assert "Model (safetensors)" in text(visitor.get("details"))
+        assert "Back to the study" in text(visitor.get("report"))
+        assert {"metrics.csv", "run.json"} <= set(ZipFile(io.BytesIO(visitor.get("results.zip").data)).namelist())
+
+
+def test_a_finished_study_cannot_be_left_or_stopped(alder, coordinator):
+    for page in (alder.post("withdraw", decider="Dr Ash"), coordinator.post("stop")):
+        assert (page.status_code, "has already ended" in text(page)) == (409, True)
+
+
+def test_a_statistics_study_has_a_report_and_nothing_to_score(tmp_path):
+    folders = MemberFolders(tmp_path)
+    finish(folders, table=TABLE | {"model": "statistics"}, rounds=1, task=None)
+    alder = Visitor(folders.file("alder"))
+    assert "no model to score with" in text(alder.get("details"))
+    assert "no model to score with" in text(alder.get("score"))
+    assert "smoker" in text(alder.get("report"))
+    assert alder.get("results.zip").status_code == 200
+
+
+def test_an_empty_case_is_refused(alder):
+    page = alder.post("score/case", input0=" ", input1="")
+    assert (page.status_code, "fill in at least one" in text(page)) == (422, True)
+
+
+def test_the_score_pages_say_that_a_study_ended_early(alder, tmp_path):
+    assert "ended early" not in text(alder.get("score"))
+    folders = MemberFolders(tmp_path)
+    folders.start(rounds=6)
+    for client in ("alder", "birch"):
+        folders.approve(client)
+    folders.sweep("birch")
+    folders.step(5)
+    run("stop", "--parent", folders.bucket.url, "--yes")
+    stopped = Visitor(folders.file("alder"))
+    for page in (stopped.get("score"), stopped.post("score/case", input0="1")):
+        assert re.search("ended early: the parent stopped it.* is unfinished and was never evaluated", text(page))

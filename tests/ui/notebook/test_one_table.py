@@ -1,0 +1,95 @@
+"""`fedbucket new --from all.csv` with `--site-column` or `--sites`."""
+
+from pathlib import Path
+
+import dp_accounting
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedbucket
+from fedbucket.exchange.settings import read_federation
+from fedbucket.runs.site_notices import combine_epsilon
+from tests.support.studies.member_folders import run
+
+
+def new(frame, *flags, **written):
+    frame.to_csv("all.csv", index=False, **written)
+    done = run("new", "s", "--from", "all.csv", *flags)
+    assert done.exit_code == 0, done.output
+    return " ".join(done.output.split())
+
+
+def read_sites():
+    return {path.stem: pd.read_csv(path) for path in Path("s/data").glob("*.csv")}
+
+
+def test_each_row_goes_to_its_site_and_the_site_is_neither_input_nor_target(frame):
+    sizes = sorted(frame.hospital.value_counts())
+    frame.loc[::2, "hospital"] = frame.hospital.str.upper() + " "
+    frame["city"] = frame.hospital.str[:2].str.lower()
+    assert "only names the site" in new(frame, "--site-column", "Hospital")
+    assert sorted(read_sites()) == ["sao-paulo", "st-mary-s", "zurich"]
+    assert sorted(map(len, read_sites().values())) == sizes
+    table = read_federation(Path("s/federation.toml")).table
+    assert (table.target, sorted(table.inputs)) == ("died", ["age", "treated"])
+
+
+def test_a_site_column_that_an_option_names_is_kept(frame):
+    new(frame, "--site-column", "hospital", "--model", "glm", "--target", "died", "--input", "hospital")
+    assert list(read_federation(Path("s/federation.toml")).table.inputs) == ["hospital"]
+
+
+def test_a_european_file_keeps_its_numbers_and_missing_and_tiny_sites_are_named(frame):
+    frame.loc[:6, "hospital"], frame.loc[7:9, "hospital"] = None, "Tiny"
+    flags = ["--site-column", "hospital", "--model", "glm", "--target", "died", "--no-privacy"]
+    printed = new(frame, *flags, sep=";", decimal=",", encoding="cp1252")
+    assert "lack of a site: seven rows" in printed
+    assert "tiny (3)" in printed
+    result = fedbucket.run("s", simulate=True).result
+    assert "lack of a site: seven rows" in " ".join(repr(result).split())
+    with pytest.warns(fedbucket.StudyWarning):
+        typed = fedbucket.new(frame, site="hospital", model="glm", target="died", privacy=False).run().result
+    assert list(result.estimates.frame().estimate) == pytest.approx(list(typed.estimates.frame().estimate), nan_ok=True)
+
+
+def test_random_sites_keep_persons_together(frame):
+    frame["patient_id"] = np.arange(900) % 300
+    assert "occur at" not in new(frame, "--sites", "5", "--target", "died")
+    assert [(len(rows), rows.patient_id.nunique()) for rows in read_sites().values()] == [(180, 60)] * 5
+
+
+def test_persons_at_several_sites_get_their_combined_epsilon(frame):
+    frame["patient_id"] = frame.groupby("hospital").cumcount()
+    expected = f"ε = {combine_epsilon(4, 1e-5, 3, is_masked=True):.3g}"[:-1]
+    assert expected in new(frame, "--site-column", "hospital", "--target", "died")
+    with pytest.warns(fedbucket.StudyWarning, match=f"up to 3 sites.*{expected}"):
+        fedbucket.new(dict(list(frame.groupby("hospital"))), target="died")
+
+
+@pytest.mark.parametrize(("is_masked", "sensitivity"), [(False, 2), (True, 4)])
+def test_the_combined_epsilon_is_that_of_the_gaussian_mechanism(is_masked, sensitivity):
+    expected = dp_accounting.get_epsilon_gaussian(dp_accounting.get_sigma_gaussian(2, 1e-5) / sensitivity, 1e-5)
+    assert combine_epsilon(2, 1e-5, 4, is_masked) == pytest.approx(expected, rel=1e-6)
+
+
+def test_one_file_alone_gets_a_hint(frame):
+    assert "--site-column" in new(frame, "--target", "died")
+
+
+def test_several_files_cannot_be_divided(frame):
+    frame.to_csv("a.csv")
+    assert "one table" in run("new", "s", "--from", "a.csv", "a.csv", "--sites", "3").output
+    assert not Path("s").exists()
+
+
+def test_no_site_gets_the_id_that_the_name_of_another_suggests(frame):
+    frame["hospital"] = ["A+", "A-", "Site 1"] * 300
+    assert "'A+' and 'A-' count as different sites" in new(frame, "--site-column", "hospital", "--target", "died")
+    names = {site: rows.hospital[0] for site, rows in read_sites().items()}
+    assert names == {"site-1": "Site 1", "site-2": "A-", "site-4": "A+"}
+
+
+def test_site_codes_that_are_equal_as_numbers_are_not_merged(frame):
+    frame.assign(hospital=["1.1", "1.2", "1.10"] * 300).to_csv("all.csv", index=False)
+    assert "same number" in " ".join(run("new", "s", "--from", "all.csv", "--site-column", "hospital").output.split())
