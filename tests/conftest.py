@@ -57,8 +57,9 @@ SEED = os.environ.setdefault("FEDBUCKET_SIMULATION_SEED", str(secrets.randbelow(
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Give each test its own noise."""
-    with seed_noise(item.nodeid):
+    """Seed a test's noise from its parameters only, so that moving or renaming the test does not change it."""
+    _, _, parameters = item.name.partition("[")
+    with seed_noise(("test", parameters)):
         return (yield)
 
 
