@@ -147,6 +147,7 @@ sbom: $(VENV)/dev  ## build the wheel and the zips (a client's with TASK=task.py
 lint: $(VENV)/dev  ## check formatting, lint rules and types
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/lint-imports --cache-dir .cache/import-linter
 	$(BIN)/mypy
 
 lint-ci: tools  ## lint the GitHub workflow and .ci/run

@@ -1,10 +1,10 @@
 """Find the global model with the best shared metric, in a federation with early stopping."""
 
 from fedbucket.aggregator.next_model import read_summary
-from fedbucket.exchange import keys
-from fedbucket.exchange.records import Best
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol import keys
+from fedbucket.protocol.records import Best
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
 
 
 def find_best(store: Store, settings: FederationSettings, rounds: int) -> Best | None:

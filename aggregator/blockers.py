@@ -5,10 +5,10 @@ from dataclasses import replace
 
 from fedbucket.aggregator.inspection import Blocking, Status
 from fedbucket.aggregator.studies import decide_opening, list_awaited, list_departed, read_decisions
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import NotFound, Refused
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import NotFound, Refused
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
 
 _Holdup = tuple[Blocking | None, float | None]  # `Status.blocking` and `Status.parent_due`
 
@@ -71,7 +71,7 @@ def _after_cohort(store: Store, settings: FederationSettings, round_: int, froze
         return None, decided
     from fedbucket.aggregator.next_model import read_last_outcome
     from fedbucket.aggregator.unmasking import clients_to_ask, unmask_deadline  # needs the extra "secure"
-    from fedbucket.exchange.masking.numbers import threshold
+    from fedbucket.protocol.masking.numbers import threshold
 
     asked = clients_to_ask(settings, read_last_outcome(store, settings, round_))
     requests = _ages(store, (keys.UnmaskRequest(name, client, round_) for client in asked))

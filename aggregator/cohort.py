@@ -7,8 +7,8 @@ passed without a quorum, so no round stays open for ever. In a consortium's stud
 
 from collections.abc import Mapping, Sequence
 
-from fedbucket.exchange.records import Cohort, Receipt
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.records import Cohort, Receipt
+from fedbucket.protocol.settings import FederationSettings
 
 
 def close(

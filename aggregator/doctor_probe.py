@@ -4,11 +4,11 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from fedbucket.aggregator.rounds import Parent
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import read_members
-from fedbucket.exchange.probing import Permission, ProbeResponder, read_alerts_flag
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.stores import Store, exists
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import read_members
+from fedbucket.protocol.probing import Permission, ProbeResponder, read_alerts_flag
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.stores import Store, exists
 
 
 def make_responder(parent: Parent, clock: Callable[[], float], environment: Mapping[str, str]) -> ProbeResponder:

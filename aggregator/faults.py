@@ -9,7 +9,7 @@ has voided a round in which its opponent was excluded, and suspects are excluded
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from fedbucket.exchange.records import Outcome
+from fedbucket.protocol.records import Outcome
 
 _MAX_FAULTY = 10  # the largest set of faulty clients that is searched (2^10 branches); no federation tolerates more
 

@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from fedbucket.exchange.errors import AlreadyExists, NotFound
-from fedbucket.exchange.records import Cohort, Outcome
-from fedbucket.exchange.stores import ObjectInfo, Store
+from fedbucket.protocol.errors import AlreadyExists, NotFound
+from fedbucket.protocol.records import Cohort, Outcome
+from fedbucket.protocol.stores import ObjectInfo, Store
 
 _Record = TypeVar("_Record", Cohort, Outcome)
 

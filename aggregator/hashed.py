@@ -2,8 +2,8 @@
 
 import hashlib
 
-from fedbucket.exchange.errors import StoreError, VersionMismatch
-from fedbucket.exchange.stores import ObjectInfo, Readable
+from fedbucket.protocol.errors import StoreError, VersionMismatch
+from fedbucket.protocol.stores import ObjectInfo, Readable
 
 # Bytes per block digest: smaller blocks need more digests in memory, larger ones make short reads costlier.
 _BLOCK = 2**17

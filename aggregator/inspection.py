@@ -7,16 +7,16 @@ from typing import Literal
 
 from fedbucket.aggregator.next_model import compute, is_result, open_member, open_state, read_pruned, read_summary
 from fedbucket.aggregator.verify_cohort import find_discrepancies, find_ending_discrepancy
-from fedbucket.exchange import keys
-from fedbucket.exchange.endings import DISCARDING, VOID_REASONS, Outcome
-from fedbucket.exchange.errors import CohortUnreadable, FedbucketError, NotFound, Refused
-from fedbucket.exchange.kinds import find_kind
-from fedbucket.exchange.liveness import Liveness
-from fedbucket.exchange.public import final_reason, is_stopped, newest_model, open_model, participants, read_settings
-from fedbucket.exchange.records import Cohort, Receipt, RemovedUpdate
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.weights.file import digest
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.liveness import Liveness
+from fedbucket.protocol.endings import DISCARDING, VOID_REASONS, Outcome
+from fedbucket.protocol.errors import CohortUnreadable, FedbucketError, NotFound, Refused
+from fedbucket.protocol.kinds import find_kind
+from fedbucket.protocol.public import final_reason, is_stopped, newest_model, open_model, participants, read_settings
+from fedbucket.protocol.records import Cohort, Receipt, RemovedUpdate
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.weights.file import digest
 
 
 @dataclass(frozen=True)

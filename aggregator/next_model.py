@@ -14,9 +14,9 @@ from fedbucket.aggregator.solved_model import SolvedModel, add_sums, solve
 from fedbucket.aggregator.strategies.decision import Decision, Inputs, Member, decide
 from fedbucket.aggregator.strategies.stripes import Change, Out, discard, model_header, write_data
 from fedbucket.aggregator.summary import summarise
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import find
-from fedbucket.exchange.errors import (
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.errors import (
     AlreadyExists,
     CohortUnreadable,
     DifferentContent,
@@ -25,13 +25,13 @@ from fedbucket.exchange.errors import (
     SumTooLong,
     VersionMismatch,
 )
-from fedbucket.exchange.public import BASE, BEFORE, BUFFERS, DISPUTED, FINAL, final_reason, open_model
-from fedbucket.exchange.records import Cohort, Finished, Outcome, Pruned, StoredUpdate, Summary
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store, exists
-from fedbucket.exchange.stores.together import request_together
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import WeightFile, digest, open_weights
+from fedbucket.protocol.public import BASE, BEFORE, BUFFERS, DISPUTED, FINAL, final_reason, open_model
+from fedbucket.protocol.records import Cohort, Finished, Outcome, Pruned, StoredUpdate, Summary
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.protocol.stores.together import request_together
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import WeightFile, digest, open_weights
 
 if TYPE_CHECKING:
     from fedbucket.aggregator.unmasking import Mask

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 
-from fedbucket.exchange.failures import collect_failures as collect_failures
+from fedbucket.protocol.failures import collect_failures as collect_failures
 
 
 def for_each(work: Callable[[str], None], clients: Iterable[str], at_once: int) -> None:

@@ -4,11 +4,11 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from fedbucket.aggregator.inspection import Answer, Status
-from fedbucket.exchange import keys
-from fedbucket.exchange.endings import DISCARDING, Outcome
-from fedbucket.exchange.errors import AccessDenied, NotFound
-from fedbucket.exchange.kinds import find_kind
-from fedbucket.exchange.public import (
+from fedbucket.protocol import keys
+from fedbucket.protocol.endings import DISCARDING, Outcome
+from fedbucket.protocol.errors import AccessDenied, NotFound
+from fedbucket.protocol.kinds import find_kind
+from fedbucket.protocol.public import (
     final_reason,
     is_stopped,
     newest_model,
@@ -17,8 +17,8 @@ from fedbucket.exchange.public import (
     read_rejections,
     read_settings,
 )
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import ObjectInfo, Store
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import ObjectInfo, Store
 
 LIMITED = "Limited view: these credentials cannot read rounds/, so other clients and per-round results are not shown."
 _DENIED = (AccessDenied, PermissionError)  # listing a file:// bucket raises the operating system's error

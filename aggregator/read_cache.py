@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from fedbucket.exchange.weights.file import WeightFile, digest
+from fedbucket.protocol.weights.file import WeightFile, digest
 
 _MAX_ENTRIES = 10_000  # cached objects; most are receipts, and this many take about 10 MB
 _T = TypeVar("_T")

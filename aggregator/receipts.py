@@ -16,11 +16,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.aggregator.strategies.stripes import BLOCK, run_in_order
-from fedbucket.exchange import keys, strict_json
-from fedbucket.exchange.errors import InvalidTensorFile, UpdateRejected, VersionMismatch
-from fedbucket.exchange.kinds import planned_round
-from fedbucket.exchange.masking.numbers import BODY, largest_total, masked_tensors
-from fedbucket.exchange.records import (
+from fedbucket.protocol import keys, strict_json
+from fedbucket.protocol.errors import InvalidTensorFile, UpdateRejected, VersionMismatch
+from fedbucket.protocol.kinds import planned_round
+from fedbucket.protocol.masking.numbers import BODY, largest_total, masked_tensors
+from fedbucket.protocol.records import (
     LARGEST_METRIC,
     MAX_METRIC_NAME,
     MAX_METRICS,
@@ -29,12 +29,12 @@ from fedbucket.exchange.records import (
     RejectionCode,
     StoredUpdate,
 )
-from fedbucket.exchange.settings import ClientEntry, FederationSettings
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.sums import SUM, SumRound
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import Piece, WeightFile, open_weights, stripes
-from fedbucket.exchange.weights.layout import Tensor
+from fedbucket.protocol.settings import ClientEntry, FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.sums import SUM, SumRound
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import Piece, WeightFile, open_weights, stripes
+from fedbucket.protocol.weights.layout import Tensor
 
 _BLOCK_ELEMENTS = 2**18  # read at a time: at most 2 MiB
 _MAX_OUT_OF_ORDER = 1000  # tensors that may be out of order: alternating dtypes produce many

@@ -24,13 +24,13 @@ from fedbucket.aggregator.read_cache import ReadCache
 from fedbucket.aggregator.receipts import validate_answer
 from fedbucket.aggregator.studies import abandon_if_blocked, open_study, record_departures
 from fedbucket.aggregator.tickets import make_ticket, send_ticket
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import list_member_lists, list_studies
-from fedbucket.exchange.documents import find
-from fedbucket.exchange.endings import ending
-from fedbucket.exchange.errors import AlreadyExists, NotFound
-from fedbucket.exchange.heartbeats import HeartbeatSender
-from fedbucket.exchange.public import (
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.heartbeats import HeartbeatSender
+from fedbucket.protocol.consortium.records import list_member_lists, list_studies
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.endings import ending
+from fedbucket.protocol.errors import AlreadyExists, NotFound
+from fedbucket.protocol.public import (
     disputed,
     final_reason,
     is_stopped,
@@ -40,13 +40,13 @@ from fedbucket.exchange.public import (
     participants,
     read_settings,
 )
-from fedbucket.exchange.recent import ModelFinder, list_models_near
-from fedbucket.exchange.records import Cohort, Finished, Receipt, Rejection, Stop
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import ObjectInfo, Store, exists, put
-from fedbucket.exchange.stores.cached import ContentCache, StepView
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.triggers.steps import Step, Steps, take_step
+from fedbucket.protocol.recent import ModelFinder, list_models_near
+from fedbucket.protocol.records import Cohort, Finished, Receipt, Rejection, Stop
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import ObjectInfo, Store, exists, put
+from fedbucket.protocol.stores.cached import ContentCache, StepView
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.triggers.steps import Step, Steps, take_step
 
 log = logging.getLogger(__name__)
 

@@ -12,13 +12,13 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from fedbucket.exchange.masking.binding import Binding
-from fedbucket.exchange.masking.cohorts import absent, cohort_sha256
-from fedbucket.exchange.masking.numbers import BODY, threshold
-from fedbucket.exchange.masking.shamir import combine
-from fedbucket.exchange.records import Cohort, Dealt, Shares, UnmaskAnswer, UnmaskRequest
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights.file import Piece, WeightFile
+from fedbucket.protocol.masking.binding import Binding
+from fedbucket.protocol.masking.cohorts import absent, cohort_sha256
+from fedbucket.protocol.masking.numbers import BODY, threshold
+from fedbucket.protocol.masking.shamir import combine
+from fedbucket.protocol.records import Cohort, Dealt, Shares, UnmaskAnswer, UnmaskRequest
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights.file import Piece, WeightFile
 
 
 @dataclass(frozen=True)

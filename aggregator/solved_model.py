@@ -15,16 +15,16 @@ from numpy.typing import NDArray
 
 from fedbucket.aggregator.strategies.decision import Inputs
 from fedbucket.aggregator.strategies.stripes import Out, discard
-from fedbucket.exchange.absences import ABSENCES, Absences, purpose_of
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import SumTooLong
-from fedbucket.exchange.kinds import find_kind
-from fedbucket.exchange.masking.numbers import client_noise_sd, largest_total, sum_fixed_point
-from fedbucket.exchange.model_file import PRIVACY, SUM_DIGEST, TABLE, model_file
-from fedbucket.exchange.records import Summary
-from fedbucket.exchange.sums import SUM, State, SumRound, Total
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import Piece, WeightFile, read_all
+from fedbucket.protocol.absences import ABSENCES, Absences, purpose_of
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import SumTooLong
+from fedbucket.protocol.kinds import find_kind
+from fedbucket.protocol.masking.numbers import client_noise_sd, largest_total, sum_fixed_point
+from fedbucket.protocol.model_file import PRIVACY, SUM_DIGEST, TABLE, model_file
+from fedbucket.protocol.records import Summary
+from fedbucket.protocol.sums import SUM, State, SumRound, Total
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import Piece, WeightFile, read_all
 
 TOLERANCE = 1e-6  # relative to an element, or to the typical element of its tensor
 
@@ -108,7 +108,7 @@ def _add_absences(inputs: Inputs, summary: Summary) -> Absences:
 
 
 def _unmask(inputs: Inputs, planned: SumRound) -> NDArray[np.float64]:
-    from fedbucket.exchange.masking.streams import add_mask  # needs cryptography, which only masked federations install
+    from fedbucket.protocol.masking.streams import add_mask  # needs cryptography, which only masked federations install
 
     numbers = sum_fixed_point(inputs.settings, planned)
     words = np.zeros(planned.size, numbers.unsigned)

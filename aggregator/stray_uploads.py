@@ -6,13 +6,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import list_studies
-from fedbucket.exchange.errors import AccessDenied
-from fedbucket.exchange.public import newest_model, read_settings
-from fedbucket.exchange.stores import Store, exists
-from fedbucket.exchange.stores.cloud import CloudStore
-from fedbucket.exchange.stores.file import FileStore
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import list_studies
+from fedbucket.protocol.errors import AccessDenied
+from fedbucket.protocol.public import newest_model, read_settings
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.protocol.stores.cloud import CloudStore
+from fedbucket.protocol.stores.file import FileStore
 
 log = logging.getLogger(__name__)
 

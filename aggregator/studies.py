@@ -12,9 +12,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fedbucket.aggregator.strategies.stripes import model_header, write_data
-from fedbucket.exchange import keys
-from fedbucket.exchange.approved_rounds import can_give_model
-from fedbucket.exchange.consortium import (
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.approved_rounds import can_give_model
+from fedbucket.protocol.consortium.heartbeats import read_presence
+from fedbucket.protocol.consortium.records import (
     DECISION_LIMIT,
     Decision,
     Departure,
@@ -24,15 +25,14 @@ from fedbucket.exchange.consortium import (
     read_members,
     read_opening,
 )
-from fedbucket.exchange.errors import AlreadyExists, InvalidDocument, NotFound, ObjectTooLarge, Refused
-from fedbucket.exchange.heartbeats import read_presence
-from fedbucket.exchange.public import FINAL, is_stopped, keep_stored_buffers, starting_clients
-from fedbucket.exchange.records import Receipt, Stop
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.settings.releases import required_version
-from fedbucket.exchange.stores import Store, exists, put
-from fedbucket.exchange.versions import Requirement, require_version
-from fedbucket.exchange.weights.file import open_weights
+from fedbucket.protocol.errors import AlreadyExists, InvalidDocument, NotFound, ObjectTooLarge, Refused
+from fedbucket.protocol.public import FINAL, is_stopped, keep_stored_buffers, starting_clients
+from fedbucket.protocol.records import Receipt, Stop
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.releases import required_version
+from fedbucket.protocol.stores import Store, exists, put
+from fedbucket.protocol.versions import Requirement, require_version
+from fedbucket.protocol.weights.file import open_weights
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +73,9 @@ def propose(store: Store, settings: FederationSettings, model: bytes, version: s
 
 def read_decisions(store: Store, settings: FederationSettings) -> Decisions:
     """Return every client's answer to a study. Needs the parent's permissions."""
-    from fedbucket.exchange.signatures import is_valid_decision  # stand-alone federations may lack the extra "secure"
+    from fedbucket.protocol.consortium.signatures import (
+        is_valid_decision,
+    )  # stand-alone federations may lack the extra "secure"
 
     assert settings.study is not None, "only a study has decisions"
     members = read_members(store, keys.consortium_of(settings.name) or "", settings.study.members_sha256)

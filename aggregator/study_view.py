@@ -6,17 +6,17 @@ from dataclasses import replace
 from fedbucket.aggregator.inspection import Answer, Standing, Status, status
 from fedbucket.aggregator.public_view import can_read_rounds, public_status, readable_clients
 from fedbucket.aggregator.studies import departure_reason, read_decisions
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import Decision, Opening, proposal_key
-from fedbucket.exchange.documents import find
-from fedbucket.exchange.endings import DISCARDING, Outcome
-from fedbucket.exchange.errors import NotFound
-from fedbucket.exchange.kinds import find_kind
-from fedbucket.exchange.liveness import read_liveness
-from fedbucket.exchange.public import is_stopped, newest_model, read_rejections
-from fedbucket.exchange.records import Finished, Stop
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import ObjectInfo, Store, exists
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.liveness import read_liveness
+from fedbucket.protocol.consortium.records import Decision, Opening, proposal_key
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.endings import DISCARDING, Outcome
+from fedbucket.protocol.errors import NotFound
+from fedbucket.protocol.kinds import find_kind
+from fedbucket.protocol.public import is_stopped, newest_model, read_rejections
+from fedbucket.protocol.records import Finished, Stop
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import ObjectInfo, Store, exists
 
 COPIED = "Limited view: these are the function's copies, as of its last sweep. They have no other client's rounds."
 

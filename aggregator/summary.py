@@ -3,9 +3,9 @@
 from math import fsum
 
 from fedbucket.aggregator.strategies.stripes import Change
-from fedbucket.exchange.endings import Ending
-from fedbucket.exchange.records import Cohort, Metrics, Outcome, Summary, VoidBecause
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.endings import Ending
+from fedbucket.protocol.records import Cohort, Metrics, Outcome, Summary, VoidBecause
+from fedbucket.protocol.settings import FederationSettings
 
 VOID_ROUNDS = 3  # this many consecutive void rounds end a run, because the clients have evidently gone
 

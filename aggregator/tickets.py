@@ -1,11 +1,11 @@
 """Tickets, which notify a client that a round has opened and how the previous one ended for it."""
 
 from fedbucket.aggregator.read_cache import ReadCache
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import DifferentContent, NotFound
-from fedbucket.exchange.records import Summary, Ticket
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store, put
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import DifferentContent, NotFound
+from fedbucket.protocol.records import Summary, Ticket
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store, put
 
 
 def make_ticket(

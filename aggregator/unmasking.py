@@ -17,16 +17,16 @@ from fedbucket.aggregator.next_model import open_member, read_last_outcome
 from fedbucket.aggregator.parallel import collect_failures, for_each
 from fedbucket.aggregator.read_cache import ReadCache
 from fedbucket.aggregator.shares import Unmasking
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import InvalidDocument, NotFound, ObjectTooLarge, Refused
-from fedbucket.exchange.masking.numbers import secure_aggregation, threshold
-from fedbucket.exchange.masking.streams import OWN, PAIR
-from fedbucket.exchange.public import is_stopped, masking_context, open_model
-from fedbucket.exchange.records import Cohort, NoSum, Outcome, Shares, UnmaskAnswer, UnmaskRequest, UnmaskTicket
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store, put
-from fedbucket.exchange.stores.together import AT_ONCE, request_together
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import InvalidDocument, NotFound, ObjectTooLarge, Refused
+from fedbucket.protocol.masking.numbers import secure_aggregation, threshold
+from fedbucket.protocol.masking.streams import OWN, PAIR
+from fedbucket.protocol.public import is_stopped, masking_context, open_model
+from fedbucket.protocol.records import Cohort, NoSum, Outcome, Shares, UnmaskAnswer, UnmaskRequest, UnmaskTicket
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store, put
+from fedbucket.protocol.stores.together import AT_ONCE, request_together
 
 _SHARE_CHARACTERS = 256  # upper bound per share in an answer: an id, 64 digits and JSON syntax
 

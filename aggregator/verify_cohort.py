@@ -11,13 +11,13 @@ from fedbucket.aggregator.cohort import close, discard
 from fedbucket.aggregator.next_model import make_finished, read_pruned
 from fedbucket.aggregator.receipts import validate_answer
 from fedbucket.aggregator.studies import list_departed
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import find
-from fedbucket.exchange.public import disputed, final_reason, is_stopped, newest_model, open_model, participants
-from fedbucket.exchange.records import Cohort, Finished, Receipt
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store, exists
-from fedbucket.exchange.weights.file import digest
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.public import disputed, final_reason, is_stopped, newest_model, open_model, participants
+from fedbucket.protocol.records import Cohort, Finished, Receipt
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.protocol.weights.file import digest
 
 _SAME_NORM = 1e-9  # relative tolerance, because machines sum in different orders
 

@@ -10,10 +10,10 @@ from fedbucket.aggregator.unmasking import (
     read_answers,
     unmask_deadline,
 )
-from fedbucket.exchange import keys
-from fedbucket.exchange.records import Cohort, Outcome, UnmaskAnswer
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol import keys
+from fedbucket.protocol.records import Cohort, Outcome, UnmaskAnswer
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
 
 
 def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort: Cohort) -> str | None:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from fedbucket.report.svg import tag, text
+from fedbucket.reports.figures.svg import tag, text
 
 WIDTH = 1000
 STYLE = """

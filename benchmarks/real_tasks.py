@@ -115,11 +115,13 @@ class Transformer(nn.Module):
 
 def _adapter() -> ModuleType:
     """Return the task that `fedbucket new --template lora-text` writes; its libraries must be installed."""
-    return importlib.import_module("fedbucket.scaffold.lora_text_task")  # not above: it loads an encoder
+    return importlib.import_module("fedbucket.studies.create.lora_text_task")  # not above: it loads an encoder
 
 
 def _messages(random: np.random.Generator, rows: int) -> tuple[Tensor, Tensor]:
-    from fedbucket.scaffold.templates import texts  # here and not above: other systems' environments lack fedbucket
+    from fedbucket.studies.create.templates import (
+        texts,
+    )  # here and not above: other systems' environments lack fedbucket
 
     task = _adapter()
     found = list(csv.DictReader(StringIO(texts(random, rows, 3).decode())))

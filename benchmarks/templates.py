@@ -23,10 +23,10 @@ from numpy.typing import NDArray
 
 from examples.lora_text.__main__ import opinions
 from examples.splits import dirichlet
-from fedbucket.exchange.settings import read_federation
 from fedbucket.local.run import run_federation
-from fedbucket.scaffold import new_federation
-from fedbucket.scaffold.templates import DP_SGD, FULL_BATCH, TEMPLATES
+from fedbucket.protocol.settings import read_federation
+from fedbucket.studies.create import new_federation
+from fedbucket.studies.create.templates import DP_SGD, FULL_BATCH, TEMPLATES
 
 EPSILON = 4.0
 _TEST_ROWS = 2000

@@ -2,10 +2,10 @@
 
 import sys
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import FedbucketError
-from fedbucket.exchange.public import newest_model
-from fedbucket.exchange.stores import open_store
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.stores import open_store
 
 STUDY = "trial"
 

@@ -1,11 +1,11 @@
-"""Emulated identities, permissions, databases and consortiums for the tests, built on `fedbucket.emulators`."""
+"""Emulated identities, permissions, databases and consortiums for the tests, built on `fedbucket.local.emulators`."""
 
-from fedbucket import emulators
-from fedbucket.emulators.azure_tools import find_azurite
-from fedbucket.emulators.events.router import DeadLetter, DeliveryAttempt, Router
-from fedbucket.emulators.events.subscriptions import SCALE, PubSub, StorageQueue
-from fedbucket.emulators.hosts.functions import Host, azure_function, gcp_function
-from fedbucket.emulators.stores.processes import (
+from fedbucket.local import emulators
+from fedbucket.local.emulators.azure_tools import find_azurite
+from fedbucket.local.emulators.events.router import DeadLetter, DeliveryAttempt, Router
+from fedbucket.local.emulators.events.subscriptions import SCALE, PubSub, StorageQueue
+from fedbucket.local.emulators.hosts.functions import Host, azure_function, gcp_function
+from fedbucket.local.emulators.stores.processes import (
     ACCOUNT,
     Emulator,
     azure,

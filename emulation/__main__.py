@@ -4,8 +4,8 @@ from pathlib import Path
 
 import click
 
-from fedbucket.commands.emulators import run_on_emulators
-from fedbucket.emulators.placement import Cloud
+from fedbucket.local.emulators.placement import Cloud
+from fedbucket.ui.cli.study.emulators import run_on_emulators
 
 
 @click.command()

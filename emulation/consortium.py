@@ -24,22 +24,22 @@ import numpy as np
 import tomli_w
 
 import emulation
-from fedbucket.cloud.packaging import package
-from fedbucket.commands import main as fedbucket
-from fedbucket.commands.terminal import plain_errors
-from fedbucket.consortium import joining
-from fedbucket.emulators.events.router import Router
-from fedbucket.emulators.functions import start_functions
-from fedbucket.emulators.hosts.process import Process
-from fedbucket.emulators.placement import TIME_LIMIT, Cloud
-from fedbucket.emulators.storage import in_environment
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import proposal_key
-from fedbucket.exchange.errors import RunStopped
-from fedbucket.exchange.invitations import read_invitation
-from fedbucket.exchange.records import Finished
-from fedbucket.exchange.stores import exists, open_store
+from fedbucket.deployment.cloud.packaging import package
+from fedbucket.local.emulators.events.router import Router
+from fedbucket.local.emulators.functions import start_functions
+from fedbucket.local.emulators.hosts.process import Process
+from fedbucket.local.emulators.placement import TIME_LIMIT, Cloud
+from fedbucket.local.emulators.storage import in_environment
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.invitations import read_invitation
+from fedbucket.protocol.consortium.records import proposal_key
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.records import Finished
+from fedbucket.protocol.stores import exists, open_store
+from fedbucket.studies.members import joining
+from fedbucket.ui.cli import main as fedbucket
+from fedbucket.ui.cli.terminal import plain_errors
 
 PARENT = "gs://parent"
 MEMBERS: Mapping[str, Cloud] = {"hospital-a": "gcp", "clinic-b": "azure", "clinic-c": "azure"}

@@ -16,7 +16,7 @@ from typing import Any
 
 import psycopg
 
-from fedbucket.emulators.hosts.ports import free_port
+from fedbucket.local.emulators.hosts.ports import free_port
 
 USER = "analyst"
 _STARTUP = 60  # seconds

@@ -14,7 +14,7 @@ from typing import Literal
 from urllib.parse import parse_qsl, urlsplit
 
 from emulation.internet import Answer, Asked
-from fedbucket.emulators.stores.gcs_requests import target_of
+from fedbucket.local.emulators.stores.gcs_requests import target_of
 
 Action = Literal["list", "get", "create", "delete", "own"]
 _LISTING = re.compile(r"/storage/v1/b/([^/]+)/o")

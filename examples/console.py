@@ -14,8 +14,8 @@ from threading import Event
 import click
 
 from examples.consortium import FIRST, HOSPITALS, Parties, admit, write_admissions
-from fedbucket.console.server import serve_console
-from fedbucket.exchange import keys
+from fedbucket.protocol import keys
+from fedbucket.ui.console.server import serve_console
 
 *OTHERS, YOU = HOSPITALS
 

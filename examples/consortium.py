@@ -19,7 +19,7 @@ from pathlib import Path
 import click
 import numpy as np
 
-from fedbucket.exchange import keys
+from fedbucket.protocol import keys
 
 HOSPITALS, NEWCOMER = ("basel", "genoa", "lyon"), "porto"
 FIRST, SECOND = "cardio.readmission", "cardio.stricter"

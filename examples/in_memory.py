@@ -24,8 +24,14 @@ from fedbucket.client.checkpoints import Pace
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.rounds import Client
-from fedbucket.exchange import keys
-from fedbucket.exchange.settings import (
+from fedbucket.learners.neural.assessment.baseline import train_to_convergence
+from fedbucket.learners.neural.checks.examples import training_data
+from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.learners.neural.task import Task, load_task
+from fedbucket.learners.neural.training import evaluate
+from fedbucket.learners.neural.weights import load_into
+from fedbucket.protocol import keys
+from fedbucket.protocol.settings import (
     Agreement,
     Budget,
     ClientSettings,
@@ -35,14 +41,8 @@ from fedbucket.exchange.settings import (
     TrainSettings,
     validate,
 )
-from fedbucket.exchange.stores import exists
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.learners.neural.baseline import train_to_convergence
-from fedbucket.learners.neural.examples import training_data
-from fedbucket.learners.neural.local_training import LocalTraining, initial_model
-from fedbucket.learners.neural.task import Task, load_task
-from fedbucket.learners.neural.training import evaluate
-from fedbucket.learners.neural.weights import load_into
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.stores.memory import MemoryStore
 
 _ACCOUNT = "data"
 

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from fedbucket.client.masking.private_key import new_key, public_line, read_key
-from fedbucket.exchange.settings import read_client
+from fedbucket.protocol.settings import read_client
 
 
 def mask(federation: Path, colluding: int) -> None:

@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from examples.masked import mask
 from examples.splits import Indices
-from fedbucket.commands import main as fedbucket
-from fedbucket.exchange.settings import NoPrivacy, Privacy, read_federation
+from fedbucket.protocol.settings import NoPrivacy, Privacy, read_federation
+from fedbucket.ui.cli import main as fedbucket
 
 Labels = NDArray[np.int64]
 BASELINE = """

@@ -10,30 +10,40 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
-from fedbucket.aliases import install_aliases
+from fedbucket._version import __version__ as __version__
+from fedbucket.aliases import get_released_attribute, install_aliases
 
 if TYPE_CHECKING:
-    from fedbucket.connection.connection import Connection
-    from fedbucket.exchange.errors import RoundClosed
-    from fedbucket.interactive.creation import new
-    from fedbucket.interactive.estimators import (
+    from fedbucket.deployment.connect.connection import Connection
+    from fedbucket.learners.prediction.table_model import TableModel
+    from fedbucket.learners.results.rows import Rows
+    from fedbucket.protocol.errors import FedbucketError, RoundClosed
+    from fedbucket.protocol.records import Receipt
+    from fedbucket.reports.content.facts import ReportedRound
+    from fedbucket.reports.content.measurements import Account, Measurement
+    from fedbucket.reports.runs.loading import Source
+    from fedbucket.reports.runs.result import Result
+    from fedbucket.reports.runs.run import Run
+    from fedbucket.ui.notebook.creation import new
+    from fedbucket.ui.notebook.estimators import (
         FederatedClassifier as FederatedClassifier,
     )
-    from fedbucket.interactive.estimators import (
+    from fedbucket.ui.notebook.estimators import (
         FederatedRegressor as FederatedRegressor,
     )
-    from fedbucket.interactive.scorers import SiteScorer as SiteScorer
-    from fedbucket.interactive.script_study import new_from_model
-    from fedbucket.interactive.study import Study, StudyWarning
-    from fedbucket.models.table_model import TableModel
-    from fedbucket.runs.loading import Source
-    from fedbucket.runs.result import Result
-    from fedbucket.runs.run import Run
+    from fedbucket.ui.notebook.scorers import SiteScorer as SiteScorer
+    from fedbucket.ui.notebook.script_study import new_from_model
+    from fedbucket.ui.notebook.study import Study, StudyWarning
 
-__version__ = "0.5.0"
 __all__ = [
+    "Account",
+    "FedbucketError",
+    "Measurement",
+    "Receipt",
+    "ReportedRound",
     "Result",
     "RoundClosed",
+    "Rows",
     "Run",
     "Study",
     "StudyWarning",
@@ -47,16 +57,22 @@ __all__ = [
 ]
 _ESTIMATORS = ("FederatedClassifier", "FederatedRegressor")  # not in __all__: `import *` must need no extra
 _LAZY = {
-    **{name: f"fedbucket.interactive.estimators:{name}" for name in _ESTIMATORS},
-    "SiteScorer": "fedbucket.interactive.scorers:SiteScorer",
-    "new": "fedbucket.interactive.creation:new",
-    "new_from_model": "fedbucket.interactive.script_study:new_from_model",
-    "Result": "fedbucket.runs.result:Result",
-    "Study": "fedbucket.interactive.study:Study",
-    "StudyWarning": "fedbucket.interactive.study:StudyWarning",
-    "RoundClosed": "fedbucket.exchange.errors:RoundClosed",
-    "Run": "fedbucket.runs.run:Run",
-    "TableModel": "fedbucket.models.table_model:TableModel",
+    **{name: f"fedbucket.ui.notebook.estimators:{name}" for name in _ESTIMATORS},
+    "SiteScorer": "fedbucket.ui.notebook.scorers:SiteScorer",
+    "new": "fedbucket.ui.notebook.creation:new",
+    "new_from_model": "fedbucket.ui.notebook.script_study:new_from_model",
+    "Account": "fedbucket.reports.content.measurements:Account",
+    "FedbucketError": "fedbucket.protocol.errors:FedbucketError",
+    "Measurement": "fedbucket.reports.content.measurements:Measurement",
+    "Receipt": "fedbucket.protocol.records:Receipt",
+    "ReportedRound": "fedbucket.reports.content.facts:ReportedRound",
+    "Rows": "fedbucket.learners.results.rows:Rows",
+    "Result": "fedbucket.reports.runs.result:Result",
+    "Study": "fedbucket.ui.notebook.study:Study",
+    "StudyWarning": "fedbucket.ui.notebook.study:StudyWarning",
+    "RoundClosed": "fedbucket.protocol.errors:RoundClosed",
+    "Run": "fedbucket.reports.runs.run:Run",
+    "TableModel": "fedbucket.learners.prediction.table_model:TableModel",
 }
 
 install_aliases()
@@ -65,7 +81,7 @@ install_aliases()
 def __getattr__(name: str) -> Any:
     """Import a public name on first use, so that `import fedbucket` stays fast."""
     if name not in _LAZY:
-        raise AttributeError(f"module 'fedbucket' has no attribute {name!r}")
+        return get_released_attribute(__name__, name)
     from fedbucket.extras import own_errors
 
     with own_errors("sklearn" if name in (*_ESTIMATORS, "SiteScorer") else None):
@@ -113,11 +129,11 @@ def run(
         run = fedbucket.run("study", changes={"privacy.epsilon": 2.0})
         print(run.summary["metrics"]["federated"])
     """
-    from fedbucket.exchange.errors import SettingsError  # imported here, so that `import fedbucket` is fast
     from fedbucket.extras import own_errors, require_extra
     from fedbucket.learners.kinds import kind_of
-    from fedbucket.runs.folder import read_folder
-    from fedbucket.runs.run import Run, warn_of_ending
+    from fedbucket.protocol.errors import SettingsError  # imported here, so that `import fedbucket` is fast
+    from fedbucket.reports.runs.folder import read_folder
+    from fedbucket.reports.runs.run import Run, warn_of_ending
 
     path = Path(federation)
     if not path.exists():
@@ -160,7 +176,7 @@ def connect(client: str | Path = "client.toml", study: str | None = None, *, qui
                 round.train(model, dataset, loss)
             client.final_model().load_into(model)
     """
-    from fedbucket.connection.connection import Connection
+    from fedbucket.deployment.connect.connection import Connection
     from fedbucket.extras import own_errors
 
     with own_errors():
@@ -181,7 +197,7 @@ def open(run: str | Path, federation: str | None = None) -> "Run":  # noqa: A001
     Example:
         model = fedbucket.open("gs://consortium", "readmission").model()
     """
-    from fedbucket.runs.run import Run
+    from fedbucket.reports.runs.run import Run
 
     return Run(str(run), federation)
 
@@ -207,8 +223,8 @@ def load(path: str | Path, task: "Source | None" = None) -> Any:
         model.predict(pandas.read_csv("new-patients.csv"))
     """
     from fedbucket.extras import own_errors
-    from fedbucket.runs.loading import load_model
-    from fedbucket.runs.table_models import read_file_model
+    from fedbucket.reports.runs.loading import load_model
+    from fedbucket.reports.runs.table_models import read_file_model
 
     with own_errors():
         return read_file_model(Path(path)) if task is None else load_model(Path(path).read_bytes(), str(path), task)

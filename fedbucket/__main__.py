@@ -1,5 +1,5 @@
 """`python -m fedbucket`: the command line."""
 
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 
 main()

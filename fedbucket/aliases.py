@@ -1,191 +1,133 @@
-"""Released module paths that have moved: each still imports, and gives the module at its current path."""
+"""Keep released module paths and names working after the code behind them has moved.
+
+`aliases.toml` says where each one is today. Code in this repository always uses the current paths.
+"""
 
 import sys
+import tomllib
 from collections.abc import Mapping, Sequence
+from functools import partial
 from importlib import import_module
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
+from pkgutil import get_data, resolve_name
 from types import ModuleType
-
-MOVED: Mapping[str, str] = {
-    "aggregator.deployment": "deployment.parent_side",
-    "aggregator.gathering": "aggregator.parallel",
-    "aggregator.hindsight": "aggregator.verify_cohort",
-    "aggregator.known": "aggregator.read_cache",
-    "aggregator.outcomes": "aggregator.verify_outcome",
-    "aggregator.witness": "aggregator.doctor_probe",
-    "client.base": "learners.neural.frozen_weights",
-    "client.baseline": "learners.neural.baseline",
-    "client.batches": "learners.neural.batches",
-    "client.deployment": "deployment.client_side",
-    "client.examples": "learners.neural.examples",
-    "client.learn": "learners.neural.local_training",
-    "client.looked": "client.preflight",
-    "client.misfits": "learners.neural.data_checks",
-    "client.optimizer": "learners.neural.optimizer",
-    "client.privacy.account": "client.ledger.round_account",
-    "client.privacy.attention": "learners.neural.per_example.attention",
-    "client.privacy.chain": "client.ledger.chain",
-    "client.privacy.convex": "learners.neural.convex",
-    "client.privacy.entries": "client.ledger.entries",
-    "client.privacy.example_level": "learners.neural.per_example.clipped_sum",
-    "client.privacy.floor": "client.privacy.noise_level",
-    "client.privacy.gradients": "learners.neural.per_example.gradients",
-    "client.privacy.layers": "learners.neural.per_example.supported_layers",
-    "client.privacy.ledger": "client.ledger.ledger",
-    "client.privacy.lstm": "learners.neural.per_example.lstm",
-    "client.privacy.narrow": "learners.neural.per_example.float32_sum",
-    "client.privacy.neighbours": "learners.neural.row_independence",
-    "client.privacy.private_steps": "learners.neural.private_steps",
-    "client.privacy.probes": "learners.neural.audit_probes",
-    "client.privacy.quiet": "learners.neural.per_example.non_raising",
-    "client.privacy.releases": "client.ledger.releases",
-    "client.privacy.room": "learners.neural.per_example.micro_batch",
-    "client.privacy.slots": "learners.neural.per_example.slots",
-    "client.privacy.taps": "learners.neural.per_example.layer_hooks",
-    "client.refusals": "learners.neural.model_checks",
-    "client.scores": "results.scores",
-    "client.scoring": "learners.neural.scoring",
-    "client.snapshots": "learners.neural.snapshots",
-    "client.table_sums": "learners.sums.table_sums",
-    "client.tables": "learners.built_in",
-    "client.tables.cells": "tables.cells",
-    "client.tables.checking": "tables.checking",
-    "client.tables.counting": "learners.superseded.counting_task",
-    "client.tables.encoding": "tables.encoding",
-    "client.tables.histograms": "learners.superseded.fixed_histograms",
-    "client.tables.parquet": "tables.parquet",
-    "client.tables.reading": "tables.reading",
-    "client.tables.statistics": "learners.statistics.estimates",
-    "client.tables.task": "learners.neural.table_task",
-    "client.task": "learners.neural.task",
-    "client.training": "learners.neural.training",
-    "client.weights": "learners.neural.weights",
-    "client.witness": "client.doctor_probe",
-    "client.worth": "operations.client_evaluation",
-    "exchange.settings.mistakes": "exchange.settings.hints",
-    "exchange.settings.regression_drafts": "learners.regression.drafts",
-    "exchange.stores.patience": "exchange.stores.retries",
-    "exchange.stores.rights": "exchange.stores.permissions",
-    "exchange.waking": "exchange.triggers",
-    "exchange.waking.dispatch": "exchange.triggers.dispatch",
-    "exchange.waking.events": "exchange.triggers.events",
-    "exchange.waking.logs": "exchange.triggers.logs",
-    "exchange.waking.steps": "exchange.triggers.steps",
-    "learners.additive.first_evaluation_sums": "learners.superseded.first_evaluation_sums",
-    "learners.concordance": "learners.evaluation.concordance",
-    "learners.distribution": "learners.sums.distribution",
-    "learners.initial_weights": "learners.tasks.initial_weights",
-    "learners.intervals": "results.intervals",
-    "learners.model_file": "exchange.model_file",
-    "learners.neural.device": "client.device",
-    "learners.neural.memory": "client.memory",
-    "learners.per_site": "learners.sums.per_site",
-    "learners.plans": "learners.sums.plans",
-    "learners.ranges": "learners.sums.ranges",
-    "learners.regression.private": "learners.superseded.weighted_regression",
-    "learners.regression.private_sums": "learners.superseded.weighted_sums",
-    "learners.regression.wide_sums": "learners.sums.wide_sums",
-    "learners.report_kind": "learners.sums.report_kind",
-    "learners.row_flow": "learners.sums.row_flow",
-    "learners.scores": "results.scores",
-    "learners.validation.pooling": "results.pooling",
-    "learners.softmax": "learners.sums.softmax",
-    "learners.statistics.counting": "learners.superseded.counting_task",
-    "learners.statistics.histograms": "learners.superseded.fixed_histograms",
-    "learners.sum_kind": "learners.sums.kind",
-    "learners.sum_learner": "learners.sums.learner",
-    "learners.sum_site": "learners.sums.site",
-    "learners.table_metrics": "learners.evaluation.table_metrics",
-    "learners.table_sums": "learners.sums.table_sums",
-    "learners.task_code": "learners.tasks.code",
-    "learners.task_imports": "learners.tasks.imports",
-    "learners.task_kind": "learners.tasks.kind",
-    "learners.wide_sums": "learners.sums.wide_sums",
-    "libraries": "cloud.azure_libraries",
-    "local.bucket": "runs.bucket",
-    "local.copies": "local.forked_clients",
-    "local.extras": "extras",
-    "local.folder": "runs.folder",
-    "local.journal": "runs.journal",
-    "local.keeping": "local.disk_limit",
-    "local.loading": "runs.loading",
-    "local.lock": "runs.lock",
-    "local.looking": "local.preflight",
-    "local.notifying": "local.notifying_store",
-    "local.opened": "runs.run",
-    "local.recorded": "runs.lookup",
-    "local.watching": "runs.watch",
-    "models.dense": "learners.neural.dense",
-    "models.effects": "learners.additive.effects",
-    "models.files": "files",
-    "models.loading": "runs.loading",
-    "models.results": "results.stored_tables",
-    "operations.azure_libraries": "cloud.azure_libraries",
-    "operations.balances": "consortium.balances",
-    "operations.cost": "cloud.cost",
-    "operations.doctor": "cloud.doctor",
-    "operations.joining": "consortium.joining",
-    "operations.ledger_index": "consortium.ledger_index",
-    "operations.local_checks": "consortium.local_checks",
-    "operations.member_access": "consortium.member_access",
-    "operations.member_loop": "consortium.member_loop",
-    "operations.member_package": "cloud.member_package",
-    "operations.membership": "consortium.membership",
-    "operations.packaging": "cloud.packaging",
-    "operations.protection": "consortium.protection",
-    "operations.review": "consortium.review",
-    "operations.review_sheet": "consortium.review_sheet",
-    "operations.review_text": "consortium.review_text",
-    "operations.s3_policies": "cloud.s3_policies",
-    "operations.studies": "consortium.overview",
-    "operations.study_plan": "consortium.study_plan",
-    "operations.terraform_cards": "cloud.terraform_cards",
-    "operations.terraform_root": "cloud.terraform_root",
-    "operations.terraform_variables": "cloud.terraform_variables",
-    "packaging": "cloud.packaging",
-    "participation": "operations.client_loop",
-    "report.bill": "cloud.cost",
-    "report.export": "runs.export",
-    "report.findings": "report.round_findings",
-    "report.gains": "results.gains",
-    "report.lenient": "results.lenient",
-    "report.opening": "report.ending",
-    "report.pledge": "report.privacy_section",
-    "report.results": "results.comparison",
-    "report.study_statistics": "learners.statistics.published",
-    "retention": "operations.retention",
-    "scaffold.proposal": "tables.proposal",
-    "scaffold.regression": "learners.regression.proposal",
-    "starting": "operations.start",
-    "tables.declaring": "tables.file_section",
-}
-"""Current path by released path, both below `fedbucket`."""
+from typing import Any
 
 _PREFIX = "fedbucket."
 
 
+def _read_aliases() -> dict[str, dict[str, str]]:
+    content = get_data("fedbucket", "aliases.toml")
+    assert content is not None, "fedbucket is installed as files or in a zip"
+    return tomllib.loads(content.decode())
+
+
+_ALIASES = _read_aliases()
+
+MOVED: Mapping[str, str] = _ALIASES["folders"] | _ALIASES["modules"]
+"""The current path of each released folder and module, both below `fedbucket`."""
+
+RENAMED: Mapping[str, str] = _ALIASES["names"]
+"""The current `module:name` of each released name that its module no longer defines."""
+
+_FORMER_PARENTS = {path.rpartition(".")[0] for path in MOVED}
+_MODULES_WITH_ALIASES = _FORMER_PARENTS | {name.partition(":")[0] for name in RENAMED}
+
+
+def find_current_path(released: str) -> str | None:
+    """Return the full path to which a released module has moved, or None if no alias applies."""
+    path = released.removeprefix(_PREFIX)
+    if path in MOVED:
+        return _PREFIX + MOVED[path]
+    folders = [folder for folder in _ALIASES["folders"] if path.startswith(f"{folder}.")]
+    if not folders:
+        return None
+    folder = max(folders, key=len)
+    return _PREFIX + MOVED[folder] + path.removeprefix(folder)
+
+
+def get_released_attribute(module_name: str, name: str) -> Any:
+    """Return a name or a submodule that a module had in a release. This serves as the module's `__getattr__`."""
+    key = f"{module_name.removeprefix(_PREFIX)}:{name}"
+    if key in RENAMED:
+        return resolve_name(_PREFIX + RENAMED[key])
+    submodule = f"{module_name}.{name}"
+    current = find_current_path(submodule)
+    if current is not None and find_spec(current) is not None:
+        return import_module(submodule)
+    raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
+
+
+def _forward_attribute(released: str, current: ModuleType, name: str) -> Any:
+    """Return an attribute of a released package. Submodules go by the aliases, because they may have moved apart."""
+    if hasattr(current, name):
+        value = getattr(current, name)
+        if not isinstance(value, ModuleType):
+            return value
+    if name == "__all__":
+        return [key for key, value in vars(current).items() if key[0] != "_" and not isinstance(value, ModuleType)]
+    return get_released_attribute(released, name)
+
+
 class AliasImporter:
-    """An import finder and loader for the released paths in `MOVED`."""
+    """An import finder and loader for released module paths. It leaves other libraries' imports alone."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Return the spec of a released path; None for any other module."""
-        if not name.startswith(_PREFIX) or name.removeprefix(_PREFIX) not in MOVED:
+        """Return the spec of a released path, or of a current module that has lost released names."""
+        if not name.startswith(_PREFIX):
             return None
-        is_package = any(f"{_PREFIX}{other}".startswith(f"{name}.") for other in MOVED)
-        return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
+        current = find_current_path(name)
+        if current is not None:
+            return self._find_moved_module(name, current)
+        if name.removeprefix(_PREFIX) not in _MODULES_WITH_ALIASES:
+            return None
+        spec = PathFinder.find_spec(name, path)
+        if spec is not None and spec.loader is not None:
+            spec.loader = _ReleasedNamesLoader(spec.loader)  # type: ignore[assignment]
+        return spec
+
+    def _find_moved_module(self, released: str, current: str) -> ModuleSpec | None:
+        current_spec = find_spec(current)
+        if current_spec is None:
+            return None
+        was_package = released.removeprefix(_PREFIX) in _FORMER_PARENTS
+        is_package = current_spec.submodule_search_locations is not None
+        return ModuleSpec(released, self, origin=current, is_package=was_package or is_package)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Let Python create the placeholder module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        """Replace the placeholder by the current module. A former package forwards its attributes instead."""
-        current = import_module(_PREFIX + MOVED[module.__name__.removeprefix(_PREFIX)])
+        """Replace the placeholder by the current module. A package stays, and forwards its attributes."""
+        current_path = find_current_path(module.__name__)
+        assert current_path is not None
+        current = import_module(current_path)
         if hasattr(module, "__path__"):
-            vars(module)["__getattr__"] = lambda name: getattr(current, name)
+            vars(module)["__getattr__"] = partial(_forward_attribute, module.__name__, current)
         else:
             sys.modules[module.__name__] = current
 
 
+class _ReleasedNamesLoader:
+    """Create a module that also finds its released names, and leave everything else to the ordinary loader."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        spec.loader = self._loader
+        module = ModuleType(spec.name)
+        vars(module)["__getattr__"] = partial(get_released_attribute, spec.name)
+        return module
+
+
 def install_aliases() -> None:
-    """Make the released paths importable."""
-    sys.meta_path.append(AliasImporter())
+    """Make the released paths and names importable.
+
+    The finder comes first, so that a folder that an upgrade has left behind cannot hide its alias.
+    """
+    sys.meta_path.insert(0, AliasImporter())

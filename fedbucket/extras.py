@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib.util import find_spec
 
-from fedbucket.exchange.errors import FedbucketError
+from fedbucket.protocol.errors import FedbucketError
 
 OUT_OF_MEMORY = "the data or the model do not fit in memory: use fewer rows or columns, or a machine with more memory"
 _SECURE = ("cryptography",)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
-from fedbucket.commands import ROLES, load_command
-from fedbucket.commands.sections import SectionedCommand
+from fedbucket.ui.cli import ROLES, load_command
+from fedbucket.ui.cli.sections import SectionedCommand
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference" / "cli.md"
 _HEAD = """\

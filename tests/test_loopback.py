@@ -9,7 +9,7 @@ from pathlib import Path
 
 import emulation
 from fedbucket.loopback import LoopbackServer
-from fedbucket.report.serving import page_server
+from fedbucket.reports.render.serving import page_server
 from tests.support.patience import PATIENCE
 
 

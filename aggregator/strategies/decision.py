@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from fedbucket.aggregator.strategies.server_optimizers import Optimizer
 from fedbucket.aggregator.strategies.stripes import Rule
-from fedbucket.exchange.records import StoredUpdate
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights.file import WeightFile
+from fedbucket.protocol.records import StoredUpdate
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights.file import WeightFile
 
 if TYPE_CHECKING:
     from fedbucket.aggregator.unmasking import Mask  # not at run time: needs the extra "secure"

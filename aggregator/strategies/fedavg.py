@@ -2,7 +2,7 @@
 
 from fedbucket.aggregator.strategies.decision import Decision, Inputs
 from fedbucket.aggregator.strategies.mean import weighted_mean
-from fedbucket.exchange.settings import FedAvg
+from fedbucket.protocol.settings import FedAvg
 
 
 def decide(strategy: FedAvg, inputs: Inputs) -> Decision:

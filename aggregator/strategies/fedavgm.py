@@ -8,8 +8,8 @@ from fedbucket.aggregator.strategies.decision import Decision, Inputs
 from fedbucket.aggregator.strategies.mean import stepped_mean
 from fedbucket.aggregator.strategies.server_optimizers import Moments, Optimizer
 from fedbucket.aggregator.strategies.stripes import Values
-from fedbucket.exchange.settings import FedAvgM
-from fedbucket.exchange.weights.file import WeightFile
+from fedbucket.protocol.settings import FedAvgM
+from fedbucket.protocol.weights.file import WeightFile
 
 
 def decide(strategy: FedAvgM, inputs: Inputs) -> Decision:

@@ -6,8 +6,8 @@ from fedbucket.aggregator.strategies.decision import Decision, Inputs
 from fedbucket.aggregator.strategies.mean import stepped_mean
 from fedbucket.aggregator.strategies.server_optimizers import Optimizer, adaptive
 from fedbucket.aggregator.strategies.stripes import Values
-from fedbucket.exchange.settings import FedAdaptive
-from fedbucket.exchange.weights.file import WeightFile
+from fedbucket.protocol.settings import FedAdaptive
+from fedbucket.protocol.weights.file import WeightFile
 
 
 def decide(strategy: FedAdaptive, inputs: Inputs) -> Decision:

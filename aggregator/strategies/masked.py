@@ -11,10 +11,10 @@ import numpy as np
 
 from fedbucket.aggregator.strategies.decision import Inputs
 from fedbucket.aggregator.strategies.stripes import Rule, Values, Workspace, in_order
-from fedbucket.exchange.masking.numbers import FixedPoint, fixed_point_of, largest_sum, weight_of
-from fedbucket.exchange.masking.streams import add_mask
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import Piece
+from fedbucket.protocol.masking.numbers import FixedPoint, fixed_point_of, largest_sum, weight_of
+from fedbucket.protocol.masking.streams import add_mask
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import Piece
 
 _STRIPE_ELEMENTS = 2**19
 

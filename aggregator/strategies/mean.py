@@ -14,7 +14,7 @@ from fedbucket.aggregator.strategies.decision import Decision, Inputs
 from fedbucket.aggregator.strategies.precision import weights as by_precision
 from fedbucket.aggregator.strategies.server_optimizers import Optimizer
 from fedbucket.aggregator.strategies.stripes import BLOCK, Rule, Values, Workspace, discard, write_data
-from fedbucket.exchange.weights.file import Piece, WeightFile
+from fedbucket.protocol.weights.file import Piece, WeightFile
 
 STRIPE_ELEMENTS = 2**19  # 4 MiB of accumulators: large enough for few requests, small enough for a shared CPU cache
 

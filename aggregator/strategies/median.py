@@ -2,7 +2,7 @@
 
 from fedbucket.aggregator.strategies.decision import Decision, Inputs
 from fedbucket.aggregator.strategies.robust import median_of
-from fedbucket.exchange.settings import Median
+from fedbucket.protocol.settings import Median
 
 
 def decide(strategy: Median, inputs: Inputs) -> Decision:

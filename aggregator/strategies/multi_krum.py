@@ -21,8 +21,8 @@ from fedbucket.aggregator.strategies.decision import Decision, Inputs
 from fedbucket.aggregator.strategies.mean import mean_of
 from fedbucket.aggregator.strategies.robust import gather, stripe_elements
 from fedbucket.aggregator.strategies.stripes import Values, in_order, run_in_order
-from fedbucket.exchange.settings import MultiKrum
-from fedbucket.exchange.weights.file import Piece, WeightFile, read_all, stripes
+from fedbucket.protocol.settings import MultiKrum
+from fedbucket.protocol.weights.file import Piece, WeightFile, read_all, stripes
 
 _BITS = 18  # magnitude bits of a rounded difference
 _LARGEST = float(2**_BITS)

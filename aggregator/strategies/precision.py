@@ -15,9 +15,9 @@ from collections.abc import Sequence
 from functools import partial, reduce
 from operator import add
 
-from fedbucket.exchange.noise import noise_sd
-from fedbucket.exchange.records import StoredUpdate
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.privacy.noise import noise_sd
+from fedbucket.protocol.records import StoredUpdate
+from fedbucket.protocol.settings import FederationSettings
 
 _sum = partial(reduce, add)  # unlike `sum`, the same in every Python version; a Byzantine total may be infinite
 _MAX_WEIGHT = 2**20  # the largest weight: the mean takes integers (docs/specification/decisions/0003), and none is 0

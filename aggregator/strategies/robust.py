@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.aggregator.strategies.stripes import Rule, Values, Workspace
-from fedbucket.exchange.weights.file import Piece, WeightFile
+from fedbucket.protocol.weights.file import Piece, WeightFile
 
 GATHERED = 2**21  # values in memory at a time, over all updates: 8 MiB of float32
 _BLOCK = 2**17  # values sorted at a time: 512 KiB of float32, which fit the L2 cache

@@ -20,10 +20,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.aggregator.strategies.stripes import Values, in_order
-from fedbucket.exchange.public import read_buffers
-from fedbucket.exchange.settings import FedAdagrad, FedAdaptive
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import Piece, WeightFile, read_all
+from fedbucket.protocol.public import read_buffers
+from fedbucket.protocol.settings import FedAdagrad, FedAdaptive
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import Piece, WeightFile, read_all
 
 Moments = NDArray[np.float64]  # elements × 1 (m) or elements × 2 (m, v)
 

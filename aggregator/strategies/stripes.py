@@ -20,9 +20,9 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import SumTooLong
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import Piece, WeightFile, read_all, stripes
+from fedbucket.protocol.errors import SumTooLong
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import Piece, WeightFile, read_all, stripes
 
 _KEPT_ELEMENTS = 2**20  # elements of integer tensors that are copied at a time: at most 8 MiB
 

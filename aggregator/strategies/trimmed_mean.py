@@ -2,7 +2,7 @@
 
 from fedbucket.aggregator.strategies.decision import Decision, Inputs
 from fedbucket.aggregator.strategies.robust import trimmed_mean_of
-from fedbucket.exchange.settings import TrimmedMean
+from fedbucket.protocol.settings import TrimmedMean
 
 
 def decide(strategy: TrimmedMean, inputs: Inputs) -> Decision:

@@ -9,10 +9,10 @@ from typing import Any
 
 import azure.functions as func
 
-from fedbucket.exchange.errors import TrainingPaused
-from fedbucket.exchange.triggers import dispatch, logs
-from fedbucket.exchange.triggers.events import from_event_grid, parse_json
-from fedbucket.exchange.triggers.steps import Steps
+from fedbucket.protocol.errors import TrainingPaused
+from fedbucket.protocol.triggers import dispatch, logs
+from fedbucket.protocol.triggers.events import from_event_grid, parse_json
+from fedbucket.protocol.triggers.steps import Steps
 
 logs.log_as_json()
 os.environ.setdefault("HF_HOME", str(Path(gettempdir()) / "huggingface"))  # the only folder that is surely writable
@@ -29,7 +29,7 @@ def steps() -> Steps[Any]:
 @cache
 def side() -> dispatch.Side:
     """Open the stores, once per instance. Imported lazily, because most objects trigger no step."""
-    from fedbucket.deployment.client_side import side
+    from fedbucket.deployment.runtime.client_side import side
 
     return side(os.environ, Path(__file__).parent, Path(gettempdir()) / "data")
 

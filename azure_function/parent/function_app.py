@@ -6,9 +6,9 @@ from typing import Any
 
 import azure.functions as func
 
-from fedbucket.exchange.triggers import dispatch, logs
-from fedbucket.exchange.triggers.events import from_event_grid, parse_json
-from fedbucket.exchange.triggers.steps import Steps
+from fedbucket.protocol.triggers import dispatch, logs
+from fedbucket.protocol.triggers.events import from_event_grid, parse_json
+from fedbucket.protocol.triggers.steps import Steps
 
 logs.log_as_json()
 app = func.FunctionApp()
@@ -24,7 +24,7 @@ def steps() -> Steps[Any]:
 @cache
 def side() -> dispatch.Side:
     """Open the stores, once per instance. Imported lazily, because most objects trigger no step."""
-    from fedbucket.deployment.parent_side import side
+    from fedbucket.deployment.runtime.parent_side import side
 
     return side(os.environ)
 

@@ -44,10 +44,10 @@ def fedbucket(task: Task) -> Prepared:
     from fedbucket.aggregator.strategies.multi_krum import nearest
     from fedbucket.aggregator.strategies.robust import median_of, trimmed_mean_of
     from fedbucket.aggregator.strategies.stripes import model_header, write_data
-    from fedbucket.exchange.stores.memory import MemoryStore
-    from fedbucket.exchange.weights import layout
-    from fedbucket.exchange.weights.file import open_weights
-    from fedbucket.exchange.weights.layout import TensorCache
+    from fedbucket.protocol.stores.memory import MemoryStore
+    from fedbucket.protocol.weights import layout
+    from fedbucket.protocol.weights.file import open_weights
+    from fedbucket.protocol.weights.layout import TensorCache
 
     class Received(MemoryStore):
         def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:

@@ -25,13 +25,13 @@ from benchmarks.printing import publish
 from fedbucket.aggregator.next_model import commit
 from fedbucket.aggregator.strategies.mean import STRIPE_ELEMENTS
 from fedbucket.aggregator.strategies.robust import GATHERED
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.records import Cohort, StoredUpdate
-from fedbucket.exchange.settings import FederationSettings, validate
-from fedbucket.exchange.stores import ObjectInfo
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.records import Cohort, StoredUpdate
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.stores import ObjectInfo
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.weights import layout
 
 STRATEGIES: dict[str, dict[str, Any]] = {
     "fedavg": {"name": "fedavg"},

@@ -5,7 +5,7 @@ from typing import Any
 from markupsafe import Markup
 
 from benchmarks.pictures import WIDTH, picture, share
-from fedbucket.report.svg import tag, text
+from fedbucket.reports.figures.svg import tag, text
 
 WITHIN = 0.03  # of the honest run: what a robust rule is asked for
 _HEIGHT = 520

@@ -18,11 +18,11 @@ from zipfile import ZipFile
 
 import click
 
-from fedbucket.cloud.packaging import package
+from fedbucket.deployment.cloud.packaging import package
 
 ENTRY = {"gcp": "main", "azure": "function_app"}
 TASK = Path(__file__).parents[2] / "examples/digits/task.py"
-STORES = {"gcp": "fedbucket.exchange.stores.gcs", "azure": "fedbucket.exchange.stores.azure"}
+STORES = {"gcp": "fedbucket.protocol.stores.gcs", "azure": "fedbucket.protocol.stores.azure"}
 _SIDES = ("parent", "client", "client --tables")
 MEASURE = """
 import json, resource, sys, time
@@ -58,13 +58,15 @@ def _rows(cloud: str, side: str, folder: str, repeats: int) -> list[dict[str, An
         content.extractall(place)
     steps = {
         "entry point": ENTRY[cloud],
-        "first event": "fedbucket.deployment.parent_side" if side == "parent" else "fedbucket.deployment.client_side",
+        "first event": "fedbucket.deployment.runtime.parent_side"
+        if side == "parent"
+        else "fedbucket.deployment.runtime.client_side",
     }
     steps["its bucket's SDK"] = STORES[cloud]
     if tables:
         steps |= {
             "the learner": "fedbucket.learners.additive.learner",
-            "the reader": "fedbucket.tables.arrow",
+            "the reader": "fedbucket.tables.formats.arrow",
             "train": "scipy.special",
         }
     elif side == "client":

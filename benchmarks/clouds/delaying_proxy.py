@@ -13,10 +13,10 @@ from threading import Thread
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from fedbucket.emulators.stores.gcs_requests import target_of
-from fedbucket.emulators.stores.processes import ACCOUNT
-from fedbucket.exchange import keys
+from fedbucket.local.emulators.stores.gcs_requests import target_of
+from fedbucket.local.emulators.stores.processes import ACCOUNT
 from fedbucket.loopback import LoopbackServer
+from fedbucket.protocol import keys
 
 _ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 _CONNECTION_HEADERS = {"connection", "keep-alive", "transfer-encoding", "content-length"}

@@ -24,11 +24,11 @@ from emulation.identities import AppService, GoogleSts, Issuer, Metadata, bounda
 from emulation.internet import Answer, Asked, Site, internet
 from emulation.rights import Grant, refusal, viewer
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.cloud.packaging import package
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.settings import ClientSettings, FederationSettings, ParentSettings, validate
-from fedbucket.exchange.stores import gcs as google
-from fedbucket.exchange.stores import open_store, put
+from fedbucket.deployment.cloud.packaging import package
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, ParentSettings, validate
+from fedbucket.protocol.stores import gcs as google
+from fedbucket.protocol.stores import open_store, put
 
 NAME, CLIENT = "readmission", "hospital-a"
 ANSWERS = (".safetensors", ".withdrawn.json", ".unmask.json")  # what `infra/modules/contract` lets a client create

@@ -22,8 +22,8 @@ from click.testing import CliRunner
 from benchmarks.clouds.deployment import DELETES, READS_ALL, TICKETS, UPDATES, Deployment
 from benchmarks.printing import publish
 from emulation.rights import Grant
-from fedbucket.commands import main as fedbucket
-from fedbucket.exchange.stores import gcs, open_store
+from fedbucket.protocol.stores import gcs, open_store
+from fedbucket.ui.cli import main as fedbucket
 
 _PATIENCE = 60  # seconds for functions that answer: they may have to start, on a busy machine
 _SILENCE = 6  # seconds for those that will not
@@ -95,7 +95,7 @@ def _other_settings(party: str, changes: Mapping[str, Any], alerts: bool, deploy
 
 @contextmanager
 def _old_package(deployment: Deployment) -> Iterator[None]:
-    source = deployment.folder / "parent/fedbucket/exchange/keys/__init__.py"
+    source = deployment.folder / "parent/fedbucket/protocol/keys/__init__.py"
     new = source.read_bytes()
     source.write_bytes(new + b"# as it was last year\n")
     deployment.restart("parent")

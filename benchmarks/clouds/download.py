@@ -29,9 +29,9 @@ import numpy as np
 from benchmarks.printing import publish
 from fedbucket.aggregator.strategies.mean import mean_of
 from fedbucket.aggregator.strategies.stripes import discard, write_data
-from fedbucket.exchange.stores import ObjectInfo, Store, open_store
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import open_weights
+from fedbucket.protocol.stores import ObjectInfo, Store, open_store
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import open_weights
 
 GB = 1e9
 PART = 2**23  # bytes asked for at a time, as the SDKs' transfers in parts do

@@ -19,14 +19,14 @@ from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.ledger.ledger import ENTRY, Ledger, Spending
 from fedbucket.client.ledger.releases import snapshot_checked_ledgers
 from fedbucket.client.privacy.accounting import GaussianRelease
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.settings import Budget
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.weights import layout
 from fedbucket.local.run import run_federation
-from fedbucket.scaffold import new_federation
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.settings import Budget
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.create import new_federation
 
 _ROUNDS_PER_STUDY = 20
 _ENTRIES_PER_ROUND = 3

@@ -26,14 +26,14 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import Checkpoints, pace_of_function
 from fedbucket.client.data import fetch
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.commands import main as fedbucket
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange.errors import TrainingPaused
-from fedbucket.exchange.settings import read_client, read_federation
-from fedbucket.exchange.stores import Store, open_store
-from fedbucket.exchange.stores.cloud import CloudStore
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol.errors import TrainingPaused
+from fedbucket.protocol.settings import read_client, read_federation
+from fedbucket.protocol.stores import Store, open_store
+from fedbucket.protocol.stores.cloud import CloudStore
+from fedbucket.ui.cli import main as fedbucket
 
 require_modules("transformers", "transformers", "PIL")
 

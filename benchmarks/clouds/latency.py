@@ -20,7 +20,7 @@ import click
 
 from benchmarks.clouds.latency_case import Case
 from benchmarks.printing import publish
-from fedbucket.emulators.placement import Cloud
+from fedbucket.local.emulators.placement import Cloud
 
 _CHECKOUT = Path(__file__).resolve().parents[2]
 _CLOUDS = ("gcp", "azure")

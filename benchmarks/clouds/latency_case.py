@@ -16,19 +16,19 @@ import tomli_w
 import fedbucket
 from benchmarks.clouds.delaying_proxy import Request, delaying_proxy
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.commands import main as fedbucket_command
-from fedbucket.emulators.events.router import Router
-from fedbucket.emulators.functions import Functions
-from fedbucket.emulators.placement import Cloud, Placement
-from fedbucket.emulators.preparation import prepare_run
-from fedbucket.emulators.run_folder import EmulatedRun, claim_folder
-from fedbucket.emulators.storage import list_variables, running_storage
-from fedbucket.emulators.watch import Watch
-from fedbucket.exchange import keys
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import open_store
+from fedbucket.local.emulators.events.router import Router
+from fedbucket.local.emulators.functions import Functions
+from fedbucket.local.emulators.placement import Cloud, Placement
+from fedbucket.local.emulators.preparation import prepare_run
+from fedbucket.local.emulators.run_folder import EmulatedRun, claim_folder
+from fedbucket.local.emulators.storage import list_variables, running_storage
+from fedbucket.local.emulators.watch import Watch
 from fedbucket.local.progress import Progress
-from fedbucket.runs.folder import read_folder
+from fedbucket.protocol import keys
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import open_store
+from fedbucket.reports.runs.folder import read_folder
+from fedbucket.ui.cli import main as fedbucket_command
 
 _WARM_UP_ROUNDS = 2
 _SITES = 3

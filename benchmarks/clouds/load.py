@@ -25,12 +25,12 @@ from benchmarks.clouds.round import BUCKET, NAME, client_id, conditions, memory,
 from benchmarks.printing import publish
 from emulation import DeliveryAttempt, Host, PubSub, Router, gcp_function, gcs
 from fedbucket.aggregator import rounds
-from fedbucket.emulators.results import read_log
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import Store, open_store
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.weights import layout
+from fedbucket.local.emulators.results import read_log
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import Store, open_store
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.weights import layout
 
 WARM = 1 / 10  # of the events: after these each process has loaded what it needs, and memory should be flat
 

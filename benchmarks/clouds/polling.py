@@ -24,9 +24,9 @@ import click
 from click.testing import CliRunner
 
 from benchmarks.printing import publish
-from fedbucket.commands import main as fedbucket
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.operations.parent_loop import run_parent
+from fedbucket.deployment.self_hosted.parent_loop import run_parent
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.ui.cli import main as fedbucket
 
 _MEMBERS = ("north", "south", "west")
 _DAY = 86400

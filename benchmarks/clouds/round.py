@@ -24,13 +24,13 @@ import numpy as np
 from benchmarks.printing import publish
 from emulation import PubSub, Router, gcp_function, gcs
 from fedbucket.aggregator import rounds
-from fedbucket.cloud.packaging import package
-from fedbucket.emulators.results import read_log
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange import keys
-from fedbucket.exchange.settings import FederationSettings, validate
-from fedbucket.exchange.stores import Store, open_store
-from fedbucket.exchange.weights import layout
+from fedbucket.deployment.cloud.packaging import package
+from fedbucket.local.emulators.results import read_log
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol import keys
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.stores import Store, open_store
+from fedbucket.protocol.weights import layout
 
 NAME, BUCKET = "round", "parent"
 WIDTH = 1000  # of the one matrix, which with its bias makes about as many parameters as asked for

@@ -5,7 +5,7 @@ from typing import Any
 from markupsafe import Markup
 
 from benchmarks.pictures import Plot, picture, power, share
-from fedbucket.report.svg import spread, text
+from fedbucket.reports.figures.svg import spread, text
 
 _HEIGHT = 520
 _LOWEST = 0.4  # accuracy that the axis begins with: what the first round reaches

@@ -25,7 +25,7 @@ from benchmarks import require_modules
 from benchmarks.privacy import price_picture
 from benchmarks.privacy.privacy_price import Point, conditions, table
 from examples.in_memory import Example, deal
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.settings import FederationSettings
 
 EXAMPLES = {
     "images, from scratch": Example(Path(str(images.__file__)).parent, images.dealt),

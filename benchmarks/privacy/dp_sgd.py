@@ -72,7 +72,7 @@ NETWORKS: dict[str, tuple[Callable[[], nn.Module], Callable[[], Tensor], int]] =
 def ours(model: nn.Module, x: Tensor, y: Tensor) -> Callable[[int], float]:
     """Return a function that takes so many steps of `learners.neural.private_steps`, and returns how many examples."""
     from fedbucket.client.privacy.noise import system_normals, system_uniforms
-    from fedbucket.learners.neural.private_steps import DpSgd, dp_sgd
+    from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd
 
     def take(steps: int) -> float:
         settings = DpSgd(

@@ -7,7 +7,7 @@ from typing import Any
 from markupsafe import Markup
 
 from benchmarks.pictures import Plot, picture, power, share
-from fedbucket.report.svg import spread, text
+from fedbucket.reports.figures.svg import spread, text
 
 _AROUND = 180  # above the examples, and below them
 _ROW = 410  # from the top of one row of examples to the next

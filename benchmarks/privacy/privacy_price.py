@@ -29,7 +29,7 @@ import examples.cnn.__main__ as cnn
 import examples.digits.__main__ as digits
 from benchmarks.privacy import price_picture
 from examples.in_memory import Dealt, Example, deal
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.settings import FederationSettings
 
 EXAMPLES = {
     "digits": Example(Path(str(digits.__file__)).parent, digits.dealt),

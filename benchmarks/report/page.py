@@ -14,12 +14,12 @@ import click
 
 from benchmarks import require_modules
 from benchmarks.printing import publish
-from fedbucket.exchange.records import Summary
-from fedbucket.exchange.settings import FederationSettings, validate
+from fedbucket.learners.results.scores import ConstantScores, Scores
 from fedbucket.local.comparison import Comparison, in_summary
-from fedbucket.report.lines import Span, moved, privacy_of, round_line
-from fedbucket.report.page import render
-from fedbucket.results.scores import ConstantScores, Scores
+from fedbucket.protocol.records import Summary
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.reports.content.lines import Span, moved, privacy_of, round_line
+from fedbucket.reports.render.page import render
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser

@@ -29,15 +29,15 @@ from fedbucket.client.masking.party import Party
 from fedbucket.client.masking.private_key import public_line
 from fedbucket.client.masking.upload import deal
 from fedbucket.client.privacy.noise import system_bytes
-from fedbucket.exchange import keys
-from fedbucket.exchange.masking.binding import Binding
-from fedbucket.exchange.masking.numbers import BODY, masked_tensors
-from fedbucket.exchange.public import open_model
-from fedbucket.exchange.records import Receipt, StoredUpdate, UnmaskRequest
-from fedbucket.exchange.settings import FederationSettings, validate
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import digest, open_weights
+from fedbucket.protocol import keys
+from fedbucket.protocol.masking.binding import Binding
+from fedbucket.protocol.masking.numbers import BODY, masked_tensors
+from fedbucket.protocol.public import open_model
+from fedbucket.protocol.records import Receipt, StoredUpdate, UnmaskRequest
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import digest, open_weights
 
 _NAME = "memory"
 _BODY = "0" * 64  # what shares are sealed for; the parent takes the client's word for it

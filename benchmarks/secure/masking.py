@@ -33,13 +33,13 @@ from fedbucket.client.masking.private_key import public_line
 from fedbucket.client.masking.upload import masked_file
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.noise import system_normals
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.masking.binding import Binding
-from fedbucket.exchange.records import UnmaskRequest
-from fedbucket.exchange.settings import FederationSettings, validate
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.masking.binding import Binding
+from fedbucket.protocol.records import UnmaskRequest
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.weights import layout
 
 NAME, EXAMPLES = "masked", 100
 SETTINGS: dict[str, Any] = {

@@ -31,7 +31,7 @@ from benchmarks.printing import publish
 from benchmarks.secure.masking import Task, cost_rows
 from examples.in_memory import Dealt, Example, deal
 from fedbucket.client.masking.private_key import public_line
-from fedbucket.exchange.settings import FederationSettings, validate
+from fedbucket.protocol.settings import FederationSettings, validate
 
 EXAMPLES = {
     "digits": Example(Path(str(digits.__file__)).parent, digits.dealt),

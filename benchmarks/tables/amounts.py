@@ -12,13 +12,13 @@ import numpy as np
 
 from benchmarks.printing import publish
 from benchmarks.tables.joining import explain_deviance, read_sites, run_rounds
-from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.total_sums import RATIO
 from fedbucket.learners.sums.plans import learner_of
-from fedbucket.tables.columns import Columns, Split, join_columns
-from fedbucket.tables.holdout import HELD_OUT
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.tables.rows.columns import Columns, Split, join_columns
+from fedbucket.tables.rows.holdout import HELD_OUT
 
 _FAR_OFF = (0.8, 1.25)  # predicted over observed
 

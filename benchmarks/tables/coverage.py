@@ -20,21 +20,21 @@ import click
 import numpy as np
 
 from benchmarks.printing import publish
-from fedbucket.exchange.settings import Category, FederationSettings, Numeric, Table, validate
-from fedbucket.exchange.settings.cohort import Baseline, Criterion
-from fedbucket.exchange.settings.reading import read_federation
 from fedbucket.learners.additive.evaluation import read_evaluation
 from fedbucket.learners.additive.methods import choose_learner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.evaluation.table_metrics import measure
+from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.estimates import counting
 from fedbucket.learners.sums.learner import State, Total, run_in_memory, study_of
-from fedbucket.results.intervals import Estimate
-from fedbucket.scaffold.trial import federation_from
-from fedbucket.tables.columns import Columns, Split, join_columns, read_split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category, FederationSettings, Numeric, Table, validate
+from fedbucket.protocol.settings.reading import read_federation
+from fedbucket.protocol.settings.tables.cohort import Baseline, Criterion
+from fedbucket.studies.create.trial import federation_from
+from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
+from fedbucket.tables.rows.encoding import Floats
 
 _EXCLUDED = 0.85  # share of the rows below the bound of a narrow criterion
 _EVALUATIONS_PER_FIT = 10

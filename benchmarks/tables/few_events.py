@@ -15,9 +15,9 @@ import numpy as np
 
 from benchmarks.printing import publish
 from benchmarks.tables.validation import make_table, run_study
+from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.validation.results import ValidationResults
-from fedbucket.results.intervals import Estimate
-from fedbucket.tables.columns import Columns
+from fedbucket.tables.rows.columns import Columns
 
 RISKS = np.tile([0.02, 0.04, 0.06, 0.08, 0.10], 200)
 EVENTS = (0, 1, 3, 8, 20)

@@ -21,15 +21,15 @@ import numpy as np
 
 from benchmarks.printing import publish
 from benchmarks.tables.coverage import Trial, judge, summarise_trials
-from fedbucket.exchange.settings import FederationSettings, validate
-from fedbucket.exchange.settings.reading import read_federation
 from fedbucket.learners.additive.evaluation import read_evaluation
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.sums.learner import run_in_memory
 from fedbucket.learners.sums.plans import learner_of
-from fedbucket.scaffold.trial import federation_from
-from fedbucket.tables.columns import Columns, Split, join_columns, read_split
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.settings.reading import read_federation
+from fedbucket.studies.create.trial import federation_from
+from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
 
 _FIGURES = ("auc", "log_loss", "r2")
 

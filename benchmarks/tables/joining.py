@@ -20,16 +20,16 @@ from benchmarks.printing import publish
 from benchmarks.tables.quality import write_shipped_tables
 from benchmarks.tables.rival import predict_rival
 from fedbucket.client.holdout_key import public_holdout_key
-from fedbucket.exchange.settings import FederationSettings, Table, read_federation
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.personalization import personalize_additive
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.stacking.own_models import fit_own_models
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.plans import learner_of
-from fedbucket.scaffold.trial import federation_from
-from fedbucket.tables.columns import Columns, Split, join_columns, read_split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import FederationSettings, Table, read_federation
+from fedbucket.studies.create.trial import federation_from
+from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
+from fedbucket.tables.rows.encoding import Floats
 
 
 def simulate(settings: FederationSettings, splits: dict[str, Split], seed: int) -> list[AdditiveModel]:

@@ -19,10 +19,10 @@ STUDIES = {"additive": ["--model", "additive"], "private GLM": ["--model", "glm"
 
 def time_sums(federation: Path, table: str) -> float:
     """Return the CPU seconds of a client's sums over all rounds, with the fedbucket that is first on the path."""
-    from fedbucket.exchange.settings import read_federation
-    from fedbucket.exchange.sums import Total
     from fedbucket.learners.sums.plans import learner_of
-    from fedbucket.tables.columns import read_split
+    from fedbucket.protocol.settings import read_federation
+    from fedbucket.protocol.sums import Total
+    from fedbucket.tables.rows.columns import read_split
 
     settings = read_federation(federation)
     assert settings.table is not None

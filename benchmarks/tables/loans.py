@@ -25,13 +25,13 @@ from torch.utils.data import TensorDataset
 from benchmarks.printing import publish
 from examples.in_memory import run
 from examples.prepare import Data, hold_out, write_data
-from fedbucket.exchange.settings import Table, read_federation
-from fedbucket.learners.neural.baseline import train_to_convergence
+from fedbucket.learners.neural.assessment.baseline import train_to_convergence
 from fedbucket.learners.neural.task import Task, load_task
 from fedbucket.learners.neural.training import evaluate
 from fedbucket.learners.neural.weights import load_into
-from fedbucket.runs.folder import FederationFolder, read_folder
-from fedbucket.tables.encoding import read_rows
+from fedbucket.protocol.settings import Table, read_federation
+from fedbucket.reports.runs.folder import FederationFolder, read_folder
+from fedbucket.tables.rows.encoding import read_rows
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "lenders" / "federation.toml"
 HELD_BACK = 0.25  # of each lender's loans

@@ -7,9 +7,9 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset, TensorDataset
 
-from fedbucket.exchange.settings import Table
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.task import load_task
+from fedbucket.protocol.settings import Table
 
 TABLE: Table  # the agreed [table], which is there before this file is run
 

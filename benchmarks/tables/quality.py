@@ -24,14 +24,14 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 import fedbucket
 from benchmarks.printing import publish
-from fedbucket.exchange.settings import Category, Table
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.additive.baseline import fit_without_noise
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.table_metrics import measure
-from fedbucket.scaffold.trial import federation_from
-from fedbucket.tables.columns import Columns, join_columns, read_split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.create.trial import federation_from
+from fedbucket.tables.rows.columns import Columns, join_columns, read_split
+from fedbucket.tables.rows.encoding import Floats
 
 _SITES, _TESTED = 4, 0.3
 

@@ -14,8 +14,8 @@ import numpy as np
 from scipy.special import expit, logit
 
 from benchmarks.printing import publish
-from fedbucket.results.intervals import Estimate, around
-from fedbucket.results.pooling import pool
+from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.pooling import pool
 
 _MEAN_EFFECT = np.log(0.6)
 _SITES = (2, 3, 5, 10, 20)

@@ -47,10 +47,10 @@ def prepare_step(step: str, rows: int) -> Callable[[], object]:
         return lambda: pd.read_csv("site.csv")
     if step == "scikit-learn":
         return _prepare_pipeline()
-    import fedbucket.tables.arrow  # noqa: F401
-    from fedbucket.commands import check, new, run
-    from fedbucket.exchange.settings import read_federation
-    from fedbucket.tables.columns import read_split
+    import fedbucket.tables.formats.arrow  # noqa: F401
+    from fedbucket.protocol.settings import read_federation
+    from fedbucket.tables.rows.columns import read_split
+    from fedbucket.ui.cli.study import check, new, run
 
     if step == "client":
         table = read_federation(Path("study/federation.toml")).table

@@ -13,16 +13,16 @@ import click
 import numpy as np
 
 from benchmarks.printing import publish
-from fedbucket.exchange.guarantee import gaussian_mu
-from fedbucket.exchange.settings import Table, validate
-from fedbucket.exchange.settings.regression import NEWEST_VERSION, PRIVATE_ROUNDS
-from fedbucket.exchange.settings.table import NEWEST_METHOD
 from fedbucket.learners.regression.cox import concordance
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.sums.learner import Study, Total
 from fedbucket.learners.sums.plans import learner_for
-from fedbucket.tables.columns import Columns, Split, read_split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.privacy.guarantee import gaussian_mu
+from fedbucket.protocol.settings import Table, validate
+from fedbucket.protocol.settings.tables.regression import NEWEST_VERSION, PRIVATE_ROUNDS
+from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
+from fedbucket.tables.rows.columns import Columns, Split, read_split
+from fedbucket.tables.rows.encoding import Floats
 
 CLIENTS, DELTA = 5, 1e-5
 # Centre, scale and coefficient per scale. The first two are correlated, and the third is skewed.
@@ -105,8 +105,8 @@ def total_noise(epsilon: float, masked: bool, clients: int = CLIENTS) -> float:
 
 def measure_concordance(folder: Path, runs: int) -> dict[str, float]:
     """Return the test concordance of the models that `fedbucket new` proposes for a folder of sites."""
-    from fedbucket.learners.regression.proposal import RegressionRequest, propose_regression
-    from fedbucket.tables.sites import Sites
+    from fedbucket.learners.regression.planning.proposal import RegressionRequest, propose_regression
+    from fedbucket.tables.schema.sites import Sites
 
     files, random = sorted(folder.glob("site-*.csv")), np.random.default_rng(0)
 

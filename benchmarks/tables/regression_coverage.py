@@ -22,14 +22,14 @@ from benchmarks.printing import publish
 from benchmarks.tables.regression import fit_sites, total_noise
 from benchmarks.tables.regression_tables import DEVELOPMENT, HELD_OUT, REAL_SITES, load_model
 from benchmarks.tables.skewed_tables import SKEWED_DEVELOPMENT, SKEWED_HELD_OUT
-from fedbucket.exchange.settings import Table
-from fedbucket.learners.regression.curve_exhibits import find_median
+from fedbucket.learners.prediction.coefficients import Estimates
 from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.regression.life_table import LifeTable
+from fedbucket.learners.regression.output.curve_exhibits import find_median
 from fedbucket.learners.sums.learner import Total
-from fedbucket.models.coefficients import Estimates
-from fedbucket.tables.columns import Columns, join_columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns, join_columns
+from fedbucket.tables.rows.encoding import Floats
 
 _GROUPS = {
     "development": DEVELOPMENT,

@@ -18,14 +18,14 @@ from benchmarks.printing import publish
 from benchmarks.tables.regression import fit_sites, total_noise
 from benchmarks.tables.regression_coverage import fit_pooled
 from benchmarks.tables.regression_tables import DEVELOPMENT, HELD_OUT, load_model
-from fedbucket.exchange.settings import Table
-from fedbucket.learners.regression.clipped import fit_share
-from fedbucket.learners.regression.clipped_sums import ClippedSums
+from fedbucket.learners.prediction.coefficients import Coefficient
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import estimate
-from fedbucket.learners.regression.forecast import PlannedFit, measure_event_rate
-from fedbucket.models.coefficients import Coefficient
-from fedbucket.tables.columns import Columns, join_columns
+from fedbucket.learners.regression.planning.forecast import PlannedFit, measure_event_rate
+from fedbucket.learners.regression.private_fit.clipped import fit_share
+from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns, join_columns
 
 _FEWEST_ROWS, _MOST_ROWS = 600, 6000
 

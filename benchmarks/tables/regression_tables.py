@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.settings.table import NEWEST_METHOD
 from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.proposal import RegressionRequest, propose_regression, with_site_effects
-from fedbucket.tables.columns import Columns, read_split
-from fedbucket.tables.sites import Sites
+from fedbucket.learners.regression.planning.proposal import RegressionRequest, propose_regression, with_site_effects
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
+from fedbucket.tables.rows.columns import Columns, read_split
+from fedbucket.tables.schema.sites import Sites
 
 
 @dataclass(frozen=True)

@@ -14,9 +14,9 @@ from sklearn.model_selection import KFold
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, QuantileTransformer, StandardScaler
 
-from fedbucket.exchange.settings import Category, Table
-from fedbucket.tables.columns import Columns, join_columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.rows.columns import Columns, join_columns
+from fedbucket.tables.rows.encoding import Floats
 
 _PENALTIES = (1.0, 10.0, 100.0, 1000.0)  # of the linear model, beside the summed loss
 _BOOSTING = None  # stands in the place of a penalty

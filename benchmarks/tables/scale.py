@@ -21,11 +21,11 @@ from benchmarks.tables.reading import write_table
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.blocks import choose_engine, close_clusters
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
-from fedbucket.exchange.model_file import model_file
-from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings, read_federation, validate
-from fedbucket.exchange.sums import SUM, Total
 from fedbucket.learners.sums.plans import learner_of
 from fedbucket.learners.sums.table_sums import TableSums
+from fedbucket.protocol.model_file import model_file
+from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, read_federation, validate
+from fedbucket.protocol.sums import SUM, Total
 
 _SMALL_SITE, _PART = 10_000, 250_000
 _COMMANDS = {

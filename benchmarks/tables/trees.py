@@ -14,11 +14,11 @@ import numpy as np
 from sklearn.ensemble import HistGradientBoostingClassifier
 from threadpoolctl import threadpool_limits
 
-from fedbucket.exchange.sums import Total
 from fedbucket.learners.sums.learner import Study
 from fedbucket.learners.trees.kind import TreesKind
-from fedbucket.tables.columns import join_columns, read_split
-from fedbucket.tables.proposal import propose
+from fedbucket.protocol.sums import Total
+from fedbucket.tables.rows.columns import join_columns, read_split
+from fedbucket.tables.schema.proposal import propose
 
 _SITES, _NUMBERS, _CATEGORIES = 3, 20, 10
 

@@ -23,18 +23,18 @@ from sklearn.model_selection import KFold, cross_val_predict
 from statsmodels.duration.survfunc import SurvfuncRight
 
 from benchmarks.printing import publish
-from fedbucket.exchange.guarantee import gaussian_mu
-from fedbucket.exchange.settings import Table, validate
-from fedbucket.exchange.sums import Total
 from fedbucket.learners.regression.cox import concordance
+from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.pooling import pool
 from fedbucket.learners.sums.learner import Study
 from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.validation.kind import ValidationKind
 from fedbucket.learners.validation.learner import ValidationLearner
 from fedbucket.learners.validation.outcomes import Findings
-from fedbucket.results.intervals import Estimate, around
-from fedbucket.results.pooling import pool
-from fedbucket.tables.columns import Columns, Split, join_columns
+from fedbucket.protocol.privacy.guarantee import gaussian_mu
+from fedbucket.protocol.settings import Table, validate
+from fedbucket.protocol.sums import Total
+from fedbucket.tables.rows.columns import Columns, Split, join_columns
 
 ALL = "all"
 

@@ -17,7 +17,7 @@ import click
 
 from benchmarks.environments import flower_simulation_python
 from benchmarks.training.flower_quickstart import CLIENTS, CONFIG, TRAINED
-from fedbucket.commands import main as fedbucket
+from fedbucket.ui.cli import main as fedbucket
 
 _RELEASE = "flwr==1.23.0"
 _TEMPLATES = "flwr/cli/new/templates/app/code"

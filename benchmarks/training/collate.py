@@ -18,7 +18,7 @@ from transformers import BertConfig, BertForSequenceClassification
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.learners.neural.per_example.lazy_rows import bind_rows
 from fedbucket.learners.neural.per_example.slots import random_slots
-from fedbucket.learners.neural.private_training import private_rows
+from fedbucket.learners.neural.privacy.private_training import private_rows
 from fedbucket.learners.neural.task import task_of
 
 _TEXTS = 256

@@ -13,9 +13,6 @@ import click
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.guarantee import gaussian_mu
-from fedbucket.exchange.settings import Table, validate
-from fedbucket.exchange.settings.encoder import ENCODER_FILES
 from fedbucket.learners.encoder.baseline import fit_baseline
 from fedbucket.learners.encoder.cache import EmbeddingCache
 from fedbucket.learners.encoder.embedder import Embedder
@@ -25,7 +22,10 @@ from fedbucket.learners.encoder.kind import EncoderKind
 from fedbucket.learners.encoder.proposal import DEFAULT_ENCODERS
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.sums.learner import Study, run_in_memory
-from fedbucket.tables.columns import Columns, Split
+from fedbucket.protocol.privacy.guarantee import gaussian_mu
+from fedbucket.protocol.settings import Table, validate
+from fedbucket.protocol.settings.tables.encoder import ENCODER_FILES
+from fedbucket.tables.rows.columns import Columns, Split
 
 SITES, TESTED, RUNS, ROWS = 5, 1000, 5, 5000
 NOISES = {

@@ -24,7 +24,7 @@ from fedbucket.learners.kind import Functions
 from fedbucket.learners.neural.frozen_weights import frozen
 from fedbucket.learners.neural.tensor_digests import checksum_of, digest_of
 from fedbucket.local.run import run_federation
-from fedbucket.scaffold import new_federation
+from fedbucket.studies.create import new_federation
 
 _SMALL_MIB = 32  # the size of one tensor, and of the base that the growth is measured from
 

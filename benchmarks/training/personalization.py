@@ -14,8 +14,8 @@ import click
 
 from benchmarks.printing import publish
 from fedbucket.local.comparison import Comparison
-from fedbucket.runs.folder import RunFolder
-from fedbucket.runs.lookup import recorded
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.lookup import recorded
 
 _MODELS = ("alone", "federated", "personalized")
 

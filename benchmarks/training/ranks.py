@@ -17,9 +17,9 @@ import click
 from fedbucket.aggregator import rounds
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.private_state import open_state
-from fedbucket.exchange.settings import FederationSettings, validate
-from fedbucket.exchange.stores import open_store
-from fedbucket.operations.start import first_model
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.stores import open_store
+from fedbucket.studies.propose.start import first_model
 
 TASK = """
 import torch

@@ -23,9 +23,9 @@ import fedbucket
 from benchmarks import require_modules
 from benchmarks.printing import publish
 from benchmarks.training.census import create_study
-from fedbucket.exchange.settings import TrainSettings
 from fedbucket.learners.neural.task import task_of
 from fedbucket.learners.neural.training import evaluate, fit
+from fedbucket.protocol.settings import TrainSettings
 
 _NAME = "microsoft/resnet-50"
 _IMAGES = 600  # of each site, and of the test set

@@ -21,10 +21,10 @@ import fedbucket
 from benchmarks.printing import publish
 from benchmarks.training import fashion_task
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.commands import main as fedbucket_command
-from fedbucket.connection.connection import Connection
-from fedbucket.exchange.settings import read_federation
-from fedbucket.exchange.stores import open_store
+from fedbucket.deployment.connect.connection import Connection
+from fedbucket.protocol.settings import read_federation
+from fedbucket.protocol.stores import open_store
+from fedbucket.ui.cli import main as fedbucket_command
 
 Rows = tuple[torch.Tensor, torch.Tensor]
 

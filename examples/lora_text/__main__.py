@@ -51,7 +51,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
     try:
         from transformers import AutoTokenizer  # here and not above: only this example needs it
 
-        from fedbucket.scaffold.lora_text_task import ENCODER
+        from fedbucket.studies.create.lora_text_task import ENCODER
     except ModuleNotFoundError as error:
         raise click.ClickException(f"{error.name} is missing: pip install '.[lora]'") from error
     random, tokenizer = np.random.default_rng(seed), AutoTokenizer.from_pretrained(ENCODER)

@@ -23,8 +23,8 @@ from examples.in_memory import Dealt, Example, deal
 from examples.prepare import Data
 from fedbucket.client.assignment import Assignment, Learn
 from fedbucket.client.update import Learned
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 
 LIAR = "client-03"
 CONSTANT = 1.0  # all of the weights that it sends; honest ones are mostly within ±1

@@ -6,7 +6,7 @@ from typing import Protocol
 from fedbucket.client.checkpoints import Checkpointer
 from fedbucket.client.privacy.mechanisms import Mechanism
 from fedbucket.client.update import Learned
-from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
 
 
 @dataclass(frozen=True)

@@ -8,11 +8,11 @@ from threading import Event, Thread
 from pydantic import Field
 
 from fedbucket.client.checkpoints import has_ended
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import Document, find
-from fedbucket.exchange.errors import AlreadyExists, InvalidDocument, PrivacyError, SettingsError, StoreError, TaskError
-from fedbucket.exchange.settings.fields import absent_unless_used
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document, find
+from fedbucket.protocol.errors import AlreadyExists, InvalidDocument, PrivacyError, SettingsError, StoreError, TaskError
+from fedbucket.protocol.settings.fields import absent_unless_used
+from fedbucket.protocol.stores import Store
 
 log = logging.getLogger(__name__)
 

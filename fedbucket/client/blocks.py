@@ -7,9 +7,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import ClusterError
-from fedbucket.exchange.settings import ClientSettings
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import ClusterError
+from fedbucket.protocol.settings import ClientSettings
 from fedbucket.tables.blocks.building import Engine, Item, Result, map_here
 from fedbucket.tables.blocks.plan import RowPlan
 from fedbucket.tables.blocks.scratch import Lease, delete_abandoned, empty_folder, list_folders, scratch_root

@@ -13,15 +13,15 @@ import numpy as np
 
 from fedbucket.client.cache_parts import CacheParts
 from fedbucket.client.data import client_source, list_objects, mirror, with_any_names
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AccessDenied, NotFound, Refused, UnreadableInput, VersionMismatch
-from fedbucket.exchange.settings import ClientSettings
-from fedbucket.exchange.stores import ObjectInfo, Store, open_store
-from fedbucket.exchange.stores.urls import in_bucket
-from fedbucket.exchange.weights import layout
-from fedbucket.tables.image_folders import MANIFESTS, is_image_name
-from fedbucket.tables.limits import MAX_IMAGE
-from fedbucket.tables.sources import Source
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AccessDenied, NotFound, Refused, UnreadableInput, VersionMismatch
+from fedbucket.protocol.settings import ClientSettings
+from fedbucket.protocol.stores import ObjectInfo, Store, open_store
+from fedbucket.protocol.stores.urls import in_bucket
+from fedbucket.protocol.weights import layout
+from fedbucket.tables.formats.image_folders import MANIFESTS, is_image_name
+from fedbucket.tables.formats.limits import MAX_IMAGE
+from fedbucket.tables.formats.sources import Source
 
 _PART_ROWS = 2000
 

@@ -4,9 +4,9 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AlreadyExists, InvalidTensorFile, NotFound
-from fedbucket.exchange.stores import ANY_SIZE, Store
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AlreadyExists, InvalidTensorFile, NotFound
+from fedbucket.protocol.stores import ANY_SIZE, Store
 
 log = logging.getLogger(__name__)
 

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple, Protocol
 
 from numpy.typing import NDArray
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AlreadyExists, InvalidTensorFile, RoundClosed, StoreError, TrainingPaused
-from fedbucket.exchange.stores import ANY_SIZE, Store
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import open_weights
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AlreadyExists, InvalidTensorFile, RoundClosed, StoreError, TrainingPaused
+from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import open_weights
 
 log = logging.getLogger(__name__)
 

@@ -4,14 +4,14 @@ from contextlib import suppress
 from functools import lru_cache
 
 from fedbucket.client.table_choice import describe_other_person
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.errors import AlreadyExists, ConsentRefused, NotFound
-from fedbucket.exchange.guarantee import if_masks_fail
-from fedbucket.exchange.promise import epsilon_if_masks_fail, promise
-from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
-from fedbucket.exchange.settings.sampling import compute_sampled_epsilon, list_false_claims
-from fedbucket.exchange.stores import Store, exists
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.errors import AlreadyExists, ConsentRefused, NotFound
+from fedbucket.protocol.privacy.guarantee import if_masks_fail
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, promise
+from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.protocol.settings.sampling import compute_sampled_epsilon, list_false_claims
+from fedbucket.protocol.stores import Store, exists
 
 
 class Agreed(Document):

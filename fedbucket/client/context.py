@@ -9,14 +9,14 @@ from fedbucket.client.assignment import Learn
 from fedbucket.client.checkpoints import Pace
 from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.privacy.noise import Source, system_bytes
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import (
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import (
     SettingsError,
 )
-from fedbucket.exchange.recent import ModelFinder
-from fedbucket.exchange.settings import Agreement, ClientSettings
-from fedbucket.exchange.stores import PrunableStore, Store
-from fedbucket.exchange.stores.cached import ContentCache, StepView
+from fedbucket.protocol.recent import ModelFinder
+from fedbucket.protocol.settings import Agreement, ClientSettings
+from fedbucket.protocol.stores import PrunableStore, Store
+from fedbucket.protocol.stores.cached import ContentCache, StepView
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey

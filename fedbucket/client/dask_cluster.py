@@ -16,10 +16,10 @@ import dask
 import numpy as np
 from distributed import Client, KilledWorker, LocalCluster, Security
 
-from fedbucket import __version__
+from fedbucket._version import __version__
 from fedbucket.client.dask_nanny import RestoringNanny
-from fedbucket.exchange.errors import BlockLost, ClusterError, FedbucketError
-from fedbucket.exchange.settings.dask import DaskSettings, is_protected
+from fedbucket.protocol.errors import BlockLost, ClusterError, FedbucketError
+from fedbucket.protocol.settings.dask import DaskSettings, is_protected
 from fedbucket.tables.blocks.building import Item, Result
 from fedbucket.tables.blocks.scratch import temporary_folder
 

@@ -11,16 +11,16 @@ from contextlib import suppress
 from pathlib import Path, PurePath, PurePosixPath
 
 from fedbucket.client.private_state import make_private
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import AccessDenied, NotFound, SettingsError
-from fedbucket.exchange.settings import ClientSettings, Identity
-from fedbucket.exchange.stores import ObjectInfo, Store, open_store
-from fedbucket.exchange.stores.cloud import CloudStore
-from fedbucket.exchange.stores.urls import in_bucket
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import AccessDenied, NotFound, SettingsError
+from fedbucket.protocol.settings import ClientSettings, Identity
+from fedbucket.protocol.stores import ObjectInfo, Store, open_store
+from fedbucket.protocol.stores.cloud import CloudStore
+from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.tables.blocks.scratch import staging_folder
-from fedbucket.tables.provenance import combine_digests, read_file_digest, read_object_digest
-from fedbucket.tables.sources import Source
-from fedbucket.tables.stale_parts import LOG_FOLDERS, VERSIONED
+from fedbucket.tables.formats.provenance import combine_digests, read_file_digest, read_object_digest
+from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.formats.stale_parts import LOG_FOLDERS, VERSIONED
 
 log = logging.getLogger(__name__)
 

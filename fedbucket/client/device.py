@@ -2,7 +2,7 @@
 
 import re
 
-from fedbucket.exchange.errors import SettingsError
+from fedbucket.protocol.errors import SettingsError
 
 _SHOWN = "cpu"
 

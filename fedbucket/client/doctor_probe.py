@@ -6,19 +6,19 @@ from dataclasses import replace
 from pathlib import Path
 from typing import get_args
 
+from fedbucket.client.consortium.uncharged import compare_ledger, describe_uncharged, list_uncharged
 from fedbucket.client.input_checks import check_data, check_keys
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.private_state import open_state
 from fedbucket.client.rounds import Client
-from fedbucket.client.studies.uncharged import compare_ledger, describe_uncharged, list_uncharged
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import list_studies, read_members
-from fedbucket.exchange.errors import AlreadyExists, FedbucketError, SettingsError, StoreError
-from fedbucket.exchange.probing import Finding, Permission, ProbeResponder, describe_failure, read_alerts_flag
-from fedbucket.exchange.settings import Agreement, Membership
-from fedbucket.exchange.stores import Store, exists, open_store
-from fedbucket.exchange.stores.cloud import CloudStore
-from fedbucket.exchange.stores.permissions import Action
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import list_studies, read_members
+from fedbucket.protocol.errors import AlreadyExists, FedbucketError, SettingsError, StoreError
+from fedbucket.protocol.probing import Finding, Permission, ProbeResponder, describe_failure, read_alerts_flag
+from fedbucket.protocol.settings import Agreement, Membership
+from fedbucket.protocol.stores import Store, exists, open_store
+from fedbucket.protocol.stores.cloud import CloudStore
+from fedbucket.protocol.stores.permissions import Action
 
 _OTHER = "somebody-else"  # a client id that need not exist: access to its folder implies access to every client's
 
@@ -69,8 +69,8 @@ def _permissions(client: Client) -> Iterator[Permission]:
 
 def _check_membership(client: Client, membership: Membership) -> Finding:
     """Return whether the newest member list has the client's own signing key."""
-    from fedbucket.client.studies.private_keys import read_signing_key  # both need the extra "secure"
-    from fedbucket.exchange.signatures import verifying_key
+    from fedbucket.client.consortium.private_keys import read_signing_key  # both need the extra "secure"
+    from fedbucket.protocol.consortium.signatures import verifying_key
 
     check, name = f"membership of {membership.name}", membership.name
     todo = "run `fedbucket join`, and send the card to the parent for `fedbucket admit`"

@@ -7,13 +7,13 @@ study could cost a row both totals. Without privacy, and on the scratch ledgers 
 import hashlib
 import hmac
 
+from fedbucket.client.consortium.budgets import dataset_for
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.private_state import open_state
-from fedbucket.client.studies.budgets import dataset_for
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import FedbucketError, LedgerError
-from fedbucket.exchange.settings import ClientSettings, FederationSettings
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import FedbucketError, LedgerError
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.stores import Store
 
 _PURPOSE = "fedbucket hold-out"
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 from fedbucket.client.data import require_objects, with_any_names
 from fedbucket.client.rounds import Client
-from fedbucket.exchange.errors import FedbucketError, SettingsError
-from fedbucket.exchange.probing import Finding
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
-from fedbucket.exchange.stores import Store, open_store
-from fedbucket.exchange.stores.urls import in_bucket
+from fedbucket.protocol.errors import FedbucketError, SettingsError
+from fedbucket.protocol.probing import Finding
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.protocol.stores import Store, open_store
+from fedbucket.protocol.stores.urls import in_bucket
 
 _DATA_SUFFIXES = {".csv", ".gz", ".json", ".jsonl", ".npy", ".npz", ".parquet", ".tsv", ".txt", ".zip"}
 _FIX_DATA = "correct `data` in client.toml, or let this client's identity read it"

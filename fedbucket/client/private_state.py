@@ -10,10 +10,10 @@ from itertools import accumulate
 from pathlib import Path
 from typing import BinaryIO
 
-from fedbucket.exchange.errors import SettingsError, StoreError
-from fedbucket.exchange.settings import ClientSettings, Identity
-from fedbucket.exchange.stores import PrunableStore, Writer, open_store
-from fedbucket.exchange.stores.file import TEMPORARY, FileStore
+from fedbucket.protocol.errors import SettingsError, StoreError
+from fedbucket.protocol.settings import ClientSettings, Identity
+from fedbucket.protocol.stores import PrunableStore, Writer, open_store
+from fedbucket.protocol.stores.file import TEMPORARY, FileStore
 
 log = logging.getLogger(__name__)
 

@@ -17,9 +17,9 @@ from fedbucket.client.ledger.without_dp import has_begun_earlier, record_without
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.round_status import is_round_open
 from fedbucket.client.update import Masks, update_file
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import (
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import (
     AlreadyExists,
     BudgetExceeded,
     DifferentContent,
@@ -28,10 +28,10 @@ from fedbucket.exchange.errors import (
     SettingsError,
     TableChanged,
 )
-from fedbucket.exchange.records import Withdrawal
-from fedbucket.exchange.settings import Agreement, FederationSettings
-from fedbucket.exchange.stores import ANY_SIZE, Store
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.records import Withdrawal
+from fedbucket.protocol.settings import Agreement, FederationSettings
+from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
 

@@ -3,16 +3,16 @@
 import logging
 
 from fedbucket.client.context import Client
-from fedbucket.exchange import keys
-from fedbucket.exchange.public import (
+from fedbucket.protocol import keys
+from fedbucket.protocol.public import (
     disputed,
     final_reason,
     open_model,
     participants,
 )
-from fedbucket.exchange.recent import find_newest_model_from
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store, any_exists, exists
+from fedbucket.protocol.recent import find_newest_model_from
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store, any_exists, exists
 
 log = logging.getLogger(__name__)
 

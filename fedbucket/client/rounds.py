@@ -24,21 +24,21 @@ from fedbucket.client.round_status import (
     is_excluded,
     is_round_open,
 )
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import (
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import (
     ConsentRefused,
     FedbucketError,
     NotFound,
 )
-from fedbucket.exchange.public import (
+from fedbucket.protocol.public import (
     read_settings,
 )
-from fedbucket.exchange.recent import find_newest_model_from
-from fedbucket.exchange.records import Ticket, UnmaskRequest
-from fedbucket.exchange.settings import Agreement
-from fedbucket.exchange.stores import exists, put
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.triggers.steps import Step, Steps, take_step
+from fedbucket.protocol.recent import find_newest_model_from
+from fedbucket.protocol.records import Ticket, UnmaskRequest
+from fedbucket.protocol.settings import Agreement
+from fedbucket.protocol.stores import exists, put
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.triggers.steps import Step, Steps, take_step
 
 __all__ = ["STEPS", "Client", "Observer", "StudyTerms", "handle", "sweep", "sweep_federation", "train", "unmask"]
 

@@ -1,10 +1,10 @@
 """Which of a client's tables answers a federation, and which column identifies its persons."""
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import ConsentRefused, SettingsError
-from fedbucket.exchange.settings import ClientSettings, FederationSettings, FileFormat
-from fedbucket.exchange.settings.client import DEFAULT_TABLE
-from fedbucket.tables.normalising import name_key
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import ConsentRefused, SettingsError
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, FileFormat
+from fedbucket.protocol.settings.client import DEFAULT_TABLE
+from fedbucket.tables.formats.normalising import name_key
 
 
 def find_table_name(client: ClientSettings, settings: FederationSettings) -> str | None:

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from fedbucket.client.ledger.ledger import ENTRY
 from fedbucket.client.ledger.round_account import RoundAccount
 from fedbucket.client.privacy.noise import Source
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.weights import layout
 
 Masks = Callable[[Mapping[str, NDArray[np.float64]], bytes, Mapping[str, str]], bytes]
 

@@ -1,1 +1,5 @@
-"""Builds the parent and a client from their settings, for cloud functions, jobs and own hardware."""
+"""Running a party: in cloud functions, on its own hardware or from its own training code.
+
+Each subpackage imports only those before it: `runtime`, `cloud`, `self_hosted`, `connect`. Function packages contain
+only `runtime`.
+"""

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import FederationSettings
 
 _HERE = Path(__file__).parent
 BUILT_IN: Mapping[str, Path] = {

@@ -4,16 +4,16 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from fedbucket.exchange.absences import ABSENCES, Absences, purpose_of
-from fedbucket.exchange.public import open_model
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.settings.cohort import describe_criteria
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.sums import SumRound
-from fedbucket.results.flow import AFTER_INCLUSION, can_occur, list_columns, name_reason
-from fedbucket.results.intervals import Estimate, around
-from fedbucket.results.rounding import format_percent
-from fedbucket.results.stored_tables import Cell, ResultTable
+from fedbucket.learners.results.flow import AFTER_INCLUSION, can_occur, list_columns, name_reason
+from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.rounding import format_percent
+from fedbucket.learners.results.stored_tables import Cell, ResultTable
+from fedbucket.protocol.absences import ABSENCES, Absences, purpose_of
+from fedbucket.protocol.public import open_model
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.sums import SumRound
 
 _LABELS = {
     "malformed": "left out: malformed line",

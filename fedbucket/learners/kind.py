@@ -8,17 +8,17 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.notices import Notice, list_warning_texts
-from fedbucket.exchange.settings import FederationSettings, Table
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.sums import State, SumRound, Total
-from fedbucket.results.study import StudyResult
+from fedbucket.learners.results.study import StudyResult
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.notices import Notice, list_warning_texts
+from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.sums import State, SumRound, Total
 
 if TYPE_CHECKING:
+    from fedbucket.learners.prediction.table_model import TableModel
     from fedbucket.learners.site import Site, SiteAccess
-    from fedbucket.models.table_model import TableModel
 
 Functions = Mapping[str, Callable[..., Any]]
 """A task's functions by name, used instead of a task file."""

@@ -5,11 +5,11 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, cast
 
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.arrays.detection import is_array_task
 from fedbucket.learners.kind import ModelKind, TaskCode
 from fedbucket.learners.tasks.kind import TaskKind
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import FederationSettings
 
 if TYPE_CHECKING:
     from fedbucket.learners.proposals.request import ModelRequest
@@ -33,8 +33,8 @@ KINDS: Mapping[str, str] = {
 """The class of each value of `table.model` and of each kind of task. It is imported on first use."""
 
 REQUESTS: Mapping[str, str] = {
-    "glm": "regression.proposal:RegressionRequest",
-    "survival": "regression.proposal:RegressionRequest",
+    "glm": "regression.planning.proposal:RegressionRequest",
+    "survival": "regression.planning.proposal:RegressionRequest",
     "statistics": "statistics.proposal:StatisticsRequest",
     "counts": "statistics.proposal:StatisticsRequest",
     "validation": "validation.proposal:ValidationRequest",

@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import TaskError, TooFewRows
-from fedbucket.exchange.model_file import PERSONALIZED, PRIVACY, TABLE
-from fedbucket.exchange.public import BASE
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.weights import layout
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import TaskError, TooFewRows
+from fedbucket.protocol.model_file import PERSONALIZED, PRIVACY, TABLE
+from fedbucket.protocol.public import BASE
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.weights import layout
+from fedbucket.tables.rows.encoding import Floats
 
 UNCHANGED = "the global model, unchanged"
 NOT_COVERED = (

@@ -12,19 +12,19 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.data import client_source
 from fedbucket.client.preflight import PreflightResult, RoundTime
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import TaskError, TooFewRows
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table, TrainSettings
-from fedbucket.exchange.stores import Store
 from fedbucket.learners.evaluation.site_calibration import Miscalibration
 from fedbucket.learners.personalization import Indices, Personalized
+from fedbucket.learners.prediction.table_model import Predictor
 from fedbucket.learners.ranks import Ranks
+from fedbucket.learners.results.scores import ConstantScores, Scores
 from fedbucket.learners.sums.min_rows import Cell
-from fedbucket.models.table_model import Predictor
-from fedbucket.results.scores import ConstantScores, Scores
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.training_rows import read_training_rows
+from fedbucket.protocol.errors import TaskError, TooFewRows
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, Table, TrainSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.training_rows import read_training_rows
 
 if TYPE_CHECKING:
     from fedbucket.learners.stacking.own_models import OwnModels

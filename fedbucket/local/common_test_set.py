@@ -1,14 +1,14 @@
 """The common test set of local.toml, declared and checked like a site's file."""
 
 from fedbucket.client.data import data_source
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.visible import visible
-from fedbucket.runs.downloads import lease_downloads
-from fedbucket.runs.folder import FederationFolder, RunFolder
-from fedbucket.tables.file_section import format_declaration
-from fedbucket.tables.fitness import assess
-from fedbucket.tables.sources import Source
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.visible import visible
+from fedbucket.reports.runs.downloads import lease_downloads
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder
+from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.detect.file_section import format_declaration
+from fedbucket.tables.formats.sources import Source
 
 
 def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None:

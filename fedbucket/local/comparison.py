@@ -10,15 +10,15 @@ from typing import Any
 
 from pydantic import Field
 
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.records import Metrics
 from fedbucket.learners.personalization import NOT_COVERED
+from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS
+from fedbucket.learners.results.scores import ConstantScores, Scores, ScoresBySet, average, gains
 from fedbucket.local.executor import Executor, value_of
 from fedbucket.local.own_baselines import OwnScores
 from fedbucket.local.progress import Progress
-from fedbucket.results.comparison import BEST_ALONE, LOCAL_MODELS
-from fedbucket.results.scores import ConstantScores, Scores, ScoresBySet, average, gains
-from fedbucket.runs.folder import RunFolder
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.records import Metrics
+from fedbucket.reports.runs.folder import RunFolder
 
 _POOLED = ""  # the job of the pooled model; no client has an empty id
 

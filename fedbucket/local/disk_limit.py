@@ -2,10 +2,10 @@
 
 from collections.abc import Mapping
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.settings import ClientSettings, FederationSettings
-from fedbucket.operations import retention
-from fedbucket.runs.folder import RunFolder
+from fedbucket.deployment.self_hosted import retention
+from fedbucket.protocol import keys
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.wording import size
 
 _COPIES = 2  # of an update: the parent's copy, and the client's release

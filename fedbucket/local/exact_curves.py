@@ -6,11 +6,11 @@ from numpy.typing import NDArray
 from fedbucket.learners.evaluation.figures import CalibrationBin, Evaluation
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.plans import sum_kind_of
-from fedbucket.runs.downloads import lease_downloads
-from fedbucket.runs.folder import FederationFolder, RunFolder
-from fedbucket.runs.table_models import read_file_model
-from fedbucket.tables.columns import join_columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.reports.runs.downloads import lease_downloads
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder
+from fedbucket.reports.runs.table_models import read_file_model
+from fedbucket.tables.rows.columns import join_columns
+from fedbucket.tables.rows.encoding import Floats
 
 _THRESHOLDS = 100
 _ROWS_PER_BIN, _MAX_BINS = 20, 10

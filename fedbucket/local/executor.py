@@ -14,7 +14,7 @@ from multiprocessing import parent_process
 from typing import Any, Self
 
 from fedbucket.client.memory import memory_bytes
-from fedbucket.exchange.errors import RunStopped
+from fedbucket.protocol.errors import RunStopped
 
 log = logging.getLogger(__name__)
 

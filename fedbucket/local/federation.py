@@ -21,22 +21,22 @@ from fedbucket.aggregator.next_model import read_summary
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.client.consent import bind_settings
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import DifferentContent, FedbucketError, LedgerError, RunStopped
-from fedbucket.exchange.public import newest_model, participants
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.settings import ClientSettings
-from fedbucket.exchange.stores import ANY_SIZE, Store, exists, put
-from fedbucket.exchange.triggers.events import ObjectCreated
 from fedbucket.local.delivery import MAX_ATTEMPTS, Delivery, Queue
 from fedbucket.local.disk_limit import DiskLimit
 from fedbucket.local.executor import Executor, Outcome, cores
 from fedbucket.local.notifying_store import NotifyingStore
 from fedbucket.local.preflight import check_clients
 from fedbucket.local.progress import Progress
-from fedbucket.operations.start import check_noise, describe_differences, describe_noise_level
-from fedbucket.runs.folder import FederationFolder, RunFolder
-from fedbucket.runs.journal import Journal
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import DifferentContent, FedbucketError, LedgerError, RunStopped
+from fedbucket.protocol.public import newest_model, participants
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import ClientSettings
+from fedbucket.protocol.stores import ANY_SIZE, Store, exists, put
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder
+from fedbucket.reports.runs.journal import Journal
+from fedbucket.studies.propose.start import check_noise, describe_differences, describe_noise_level
 
 log = logging.getLogger(__name__)
 

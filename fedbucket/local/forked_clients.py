@@ -20,11 +20,11 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.exchange.stores import ANY_SIZE
 from fedbucket.local.executor import Outcome, deferring_interrupts, die_with_parent
 from fedbucket.local.simulation import MemoryRun
 from fedbucket.local.workers import Worker
-from fedbucket.runs.folder import FederationFolder
+from fedbucket.protocol.stores import ANY_SIZE
+from fedbucket.reports.runs.folder import FederationFolder
 
 Job = tuple[Future[Outcome], tuple[Any, ...]]  # the arguments are those of `Worker.answer`, the client first
 

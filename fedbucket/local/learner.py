@@ -9,21 +9,21 @@ from typing import Any
 
 from fedbucket.client.assignment import Learn
 from fedbucket.client.preflight import PreflightResult
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import NotFound, TaskError, TooFewRows
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.stores import ANY_SIZE
 from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibration
 from fedbucket.learners.kind import Functions
 from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.results.scores import Scores, ScoresBySet
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.learners.sums.scale import warn_of_samples
 from fedbucket.local.common_test_set import open_test_source, refuse_unfit_test
 from fedbucket.local.own_baselines import OwnScores, score_own_models, score_pooled_boosting
-from fedbucket.results.scores import Scores, ScoresBySet
-from fedbucket.runs.downloads import lease_downloads
-from fedbucket.runs.folder import FederationFolder, RunFolder
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import NotFound, TaskError, TooFewRows
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.stores import ANY_SIZE
+from fedbucket.reports.runs.downloads import lease_downloads
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 
 log = logging.getLogger(__name__)
 

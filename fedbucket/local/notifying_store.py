@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from fedbucket.exchange.stores import READ_LIMIT, ObjectInfo, Store, Writer
+from fedbucket.protocol.stores import READ_LIMIT, ObjectInfo, Store, Writer
 
 
 class NotifyingStore:

@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from typing import Any
 
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.errors import TooFewRows
+from fedbucket.learners.prediction.table_model import Predictor
+from fedbucket.learners.results.comparison import LocalModel
+from fedbucket.learners.results.scores import Scores
 from fedbucket.learners.site import Site
-from fedbucket.models.table_model import Predictor
-from fedbucket.results.comparison import LocalModel
-from fedbucket.results.scores import Scores
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.errors import TooFewRows
 
 
 class OwnScores(Document):

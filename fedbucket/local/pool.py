@@ -20,7 +20,7 @@ from typing import Any, cast
 
 from fedbucket.local import workers
 from fedbucket.local.executor import Executor, Outcome, cores, count_fitting_workers, deferring_interrupts
-from fedbucket.runs.folder import FederationFolder, RunFolder
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 
 log = logging.getLogger(__name__)
 

@@ -6,9 +6,9 @@ from math import prod
 from pathlib import Path
 
 from fedbucket.client.preflight import PreflightResult
-from fedbucket.exchange.errors import RunStopped
-from fedbucket.exchange.task_files import is_task, read_task_files
 from fedbucket.local.executor import Executor, value_of
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.task_files import is_task, read_task_files
 from fedbucket.wording import series
 
 log = logging.getLogger(__name__)

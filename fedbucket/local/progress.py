@@ -7,7 +7,7 @@ import time
 from collections.abc import Collection, Sequence
 from typing import TextIO
 
-from fedbucket.exchange.records import Metrics
+from fedbucket.protocol.records import Metrics
 
 _REFRESH = 0.1  # seconds between two drawings of the line
 _CLEAR = "\r\x1b[K"  # return to the start of the line, and erase it

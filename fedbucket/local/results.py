@@ -8,7 +8,7 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
-from fedbucket import __version__
+from fedbucket._version import __version__
 from fedbucket.aggregator.inspection import outcome
 from fedbucket.client import consent
 from fedbucket.client.device import unshown
@@ -18,27 +18,27 @@ from fedbucket.client.ledger.open_metrics import describe_open_metrics, list_ope
 from fedbucket.client.ledger.without_dp import describe_without_dp, list_without_dp
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.noise_level import describe_noise
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import find
-from fedbucket.exchange.notices import Notice, without_repeats
-from fedbucket.exchange.records import Best, Finished
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import ANY_SIZE
-from fedbucket.exchange.task_files import is_task, read_task_files
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import BUILT_IN, task_file
+from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.local.comparison import NOTHING, Comparison, compare, in_summary
 from fedbucket.local.exact_curves import measure_curves
 from fedbucket.local.executor import Executor
 from fedbucket.local.progress import Progress
 from fedbucket.local.row_counts import count_local_rows
 from fedbucket.local.tuning import is_near_constant, measure_gradients
-from fedbucket.report import page
-from fedbucket.report.lines import day, privacy_of
-from fedbucket.results.stored_notices import read_notices, store_notices
-from fedbucket.runs.folder import FederationFolder, RunFolder
-from fedbucket.runs.journal import is_measurable, read_rounds
-from fedbucket.runs.site_notices import list_site_notices
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.notices import Notice, without_repeats
+from fedbucket.protocol.records import Best, Finished
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import ANY_SIZE
+from fedbucket.protocol.task_files import is_task, read_task_files
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.content.lines import day, privacy_of
+from fedbucket.reports.render import page
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder
+from fedbucket.reports.runs.journal import is_measurable, read_rounds
+from fedbucket.reports.runs.site_notices import list_site_notices
 
 log = logging.getLogger(__name__)
 

@@ -6,10 +6,10 @@ from typing import Any
 from fedbucket.client import consent
 from fedbucket.client.data import client_source
 from fedbucket.learners.flow_results import describe_flow, read_absences
-from fedbucket.results.intervals import around
-from fedbucket.runs.downloads import lease_downloads
-from fedbucket.runs.folder import FederationFolder, RunFolder
-from fedbucket.tables.columns import read_split
+from fedbucket.learners.results.intervals import around
+from fedbucket.reports.runs.downloads import lease_downloads
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder
+from fedbucket.tables.rows.columns import read_split
 
 
 def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) -> dict[str, Any]:

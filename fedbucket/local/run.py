@@ -14,13 +14,7 @@ from typing import Any, TextIO
 from fedbucket.client.blocks import ClientBlocks, close_clusters
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks, share_accountant_cache
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import RunStopped
-from fedbucket.exchange.guarantee import if_masks_fail
-from fedbucket.exchange.settings import ClientSettings, FederationSettings
-from fedbucket.exchange.stores import exists
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.deployment.self_hosted.retention import list_working_files, remove_files
 from fedbucket.learners.kind import Functions
 from fedbucket.local.delivery import Chaos, Queue
 from fedbucket.local.executor import Executor
@@ -32,13 +26,19 @@ from fedbucket.local.progress import Progress
 from fedbucket.local.results import Announce, write_results
 from fedbucket.local.simulation import MemoryRun
 from fedbucket.local.simulator import Simulator
-from fedbucket.operations.retention import list_working_files, remove_files
-from fedbucket.operations.start import describe_learned_columns
-from fedbucket.report.study_notices import list_launch_notices
-from fedbucket.runs.downloads import lease_downloads
-from fedbucket.runs.folder import FederationFolder, RunFolder, read_folder
-from fedbucket.runs.journal import read_rounds
-from fedbucket.runs.lock import lock_run
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.privacy.guarantee import if_masks_fail
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.reports.content.study_notices import list_launch_notices
+from fedbucket.reports.runs.downloads import lease_downloads
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder, read_folder
+from fedbucket.reports.runs.journal import read_rounds
+from fedbucket.reports.runs.lock import lock_run
+from fedbucket.studies.propose.start import describe_learned_columns
 from fedbucket.wording import series
 
 log = logging.getLogger(__name__)

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from functools import cache, cached_property
 
 from fedbucket.client.memory import memory_bytes
-from fedbucket.exchange.errors import RunStopped
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.runs.folder import RunFolder
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.wording import size as format_size
 
 

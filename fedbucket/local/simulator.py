@@ -14,7 +14,7 @@ from fedbucket.local.forked_clients import Fork, Job, can_fork, forking
 from fedbucket.local.learner import LocalSites
 from fedbucket.local.simulation import MemoryRun
 from fedbucket.local.workers import Worker
-from fedbucket.runs.folder import FederationFolder, RunFolder
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 
 _EVALUATIONS = ("evaluate", "last_model")
 _MAX_THREADS = 4  # of an evaluation; a container may see far more cores than it gets

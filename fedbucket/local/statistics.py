@@ -6,17 +6,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TextIO
 
 from fedbucket.aggregator.next_model import read_summary
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import find
-from fedbucket.exchange.errors import RunStopped, SettingsError
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.public import newest_model, read_settings
-from fedbucket.exchange.records import Finished
-from fedbucket.exchange.settings import ClientSettings, FederationSettings, Table
-from fedbucket.exchange.settings.cohort import Baseline, describe_criteria
-from fedbucket.exchange.statement import privacy_statement
-from fedbucket.exchange.stores import ANY_SIZE, Store
-from fedbucket.exchange.weights import layout
+from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.learners.statistics.estimates import Counting, agreed, count_error, counting
 from fedbucket.learners.statistics.published import read_statistics
 from fedbucket.learners.sums.forecast import Forecast
@@ -26,17 +16,27 @@ from fedbucket.local.delivery import Queue
 from fedbucket.local.federation import LocalFederation
 from fedbucket.local.pool import Pool
 from fedbucket.local.progress import Progress
-from fedbucket.report.bucket import read_bucket
-from fedbucket.report.page import render
-from fedbucket.report.recorded import Recorded
-from fedbucket.results.stored_notices import read_notices, store_notices
-from fedbucket.runs.export import write_data
-from fedbucket.runs.folder import FederationFolder, LocalSettings, RunFolder, read_folder
-from fedbucket.runs.journal import read_rounds
-from fedbucket.runs.lock import lock_run
-from fedbucket.runs.site_notices import list_site_notices
-from fedbucket.scaffold.section import replaced
-from fedbucket.tables.normalising import match_name
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.errors import RunStopped, SettingsError
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.privacy.statement import privacy_statement
+from fedbucket.protocol.public import newest_model, read_settings
+from fedbucket.protocol.records import Finished
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, Table
+from fedbucket.protocol.settings.tables.cohort import Baseline, describe_criteria
+from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.render.page import render
+from fedbucket.reports.runs.export import write_data
+from fedbucket.reports.runs.folder import FederationFolder, LocalSettings, RunFolder, read_folder
+from fedbucket.reports.runs.journal import read_rounds
+from fedbucket.reports.runs.lock import lock_run
+from fedbucket.reports.runs.site_notices import list_site_notices
+from fedbucket.studies.create.section import replaced
+from fedbucket.tables.formats.normalising import match_name
 
 BASELINE_CSV = "baseline.csv"
 

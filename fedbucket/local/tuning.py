@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.exchange.errors import RunStopped
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.learners.results.scores import is_error
 from fedbucket.local.executor import Executor, value_of
-from fedbucket.results.scores import is_error
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.settings import FederationSettings
 
 log = logging.getLogger(__name__)
 

@@ -15,24 +15,24 @@ from fedbucket.client.checkpoints import Pace
 from fedbucket.client.privacy.accounting import share_accountant_cache
 from fedbucket.client.privacy.noise import system_normals
 from fedbucket.client.rounds import Client
-from fedbucket.deployment.client_side import open_key
-from fedbucket.exchange.errors import (
+from fedbucket.deployment.runtime.client_side import open_key
+from fedbucket.extras import OUT_OF_MEMORY
+from fedbucket.local.executor import Outcome, die_with_parent
+from fedbucket.local.learner import LocalSites
+from fedbucket.local.notifying_store import NotifyingStore
+from fedbucket.local.progress import log_beside_the_line
+from fedbucket.protocol.errors import (
     ConsentRefused,
     FedbucketError,
     PrivacyError,
     SettingsError,
     TaskError,
 )
-from fedbucket.exchange.settings import ClientSettings
-from fedbucket.exchange.stores.cached import ContentCache
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.extras import OUT_OF_MEMORY
-from fedbucket.local.executor import Outcome, die_with_parent
-from fedbucket.local.learner import LocalSites
-from fedbucket.local.notifying_store import NotifyingStore
-from fedbucket.local.progress import log_beside_the_line
-from fedbucket.runs.folder import FederationFolder, RunFolder
-from fedbucket.tables.progress import show_reading
+from fedbucket.protocol.settings import ClientSettings
+from fedbucket.protocol.stores.cached import ContentCache
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder
+from fedbucket.tables.formats.progress import show_reading
 
 _SAVE_EVERY = 60  # seconds between checkpoints: the most training that an interrupted run repeats
 _PERMANENT = (ConsentRefused, PrivacyError, SettingsError, TaskError)  # a retry would fail in the same way

@@ -1,1 +1,4 @@
-"""Reading, encoding and describing table files. NumPy only."""
+"""Reading, parsing and checking a site's tables, from files or SQL. Nothing here needs PyTorch.
+
+Each subpackage imports only those before it: `formats`, `rows`, `blocks`, `detect`, `schema`, `checks`, `sql`.
+"""

@@ -9,10 +9,10 @@ from typing import Any
 import functions_framework
 from flask import Request
 
-from fedbucket.exchange.errors import TrainingPaused
-from fedbucket.exchange.triggers import dispatch, logs
-from fedbucket.exchange.triggers.events import from_gcs, parse_json
-from fedbucket.exchange.triggers.steps import Steps
+from fedbucket.protocol.errors import TrainingPaused
+from fedbucket.protocol.triggers import dispatch, logs
+from fedbucket.protocol.triggers.events import from_gcs, parse_json
+from fedbucket.protocol.triggers.steps import Steps
 
 _MAX_PAUSED_DELIVERIES = (
     50  # deliveries for which a pause is retried; after 100, the event is dead-lettered, which raises an alert
@@ -32,7 +32,7 @@ def steps() -> Steps[Any]:
 @cache
 def side() -> dispatch.Side:
     """Open the stores, once per instance. Imported lazily, because most objects trigger no step."""
-    from fedbucket.deployment.client_side import side
+    from fedbucket.deployment.runtime.client_side import side
 
     return side(os.environ, Path(__file__).parent, Path(gettempdir()) / "data")
 

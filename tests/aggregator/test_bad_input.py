@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.receipts import validate_answer
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import FedbucketError
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights.file import WeightFile, open_weights
-from fedbucket.exchange.weights.layout import Layout, Tensor, dump
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights.file import WeightFile, open_weights
+from fedbucket.protocol.weights.layout import Layout, Tensor, dump
 from tests.support.federations import hostile
 from tests.support.federations.arithmetic import FIRST
 from tests.support.federations.federation import Federation

@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 
 from fedbucket.aggregator import inspection, rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import find
-from fedbucket.exchange.public import name_buffers
-from fedbucket.exchange.records import Best
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.public import name_buffers
+from fedbucket.protocol.records import Best
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, model_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings

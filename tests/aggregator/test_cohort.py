@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 
 from fedbucket.aggregator.cohort import close
-from fedbucket.exchange.records import Receipt, RejectionCode, StoredUpdate
+from fedbucket.protocol.records import Receipt, RejectionCode, StoredUpdate
 from tests.support.settings import CLIENTS, DEADLINE, EXAMPLES, federation_settings
 
 JUST_BEFORE = DEADLINE - 0.001

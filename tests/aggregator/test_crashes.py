@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.public import newest_model
-from fedbucket.exchange.records import Cohort
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.records import Cohort
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, mean, model_file, reference, trained, update_file
 from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.settings import DEADLINE, EXAMPLES, PRIVATE, federation_settings

@@ -6,7 +6,7 @@ from itertools import combinations, product
 import pytest
 
 from fedbucket.aggregator.faults import Dispute, add_faults, disputes_of, excluded, smallest_cover
-from fedbucket.exchange.records import Outcome
+from fedbucket.protocol.records import Outcome
 
 NOBODY = Outcome(
     federation="orchard",

@@ -9,8 +9,8 @@ import pytest
 
 from fedbucket.aggregator import hashed
 from fedbucket.aggregator.hashed import HashedObject
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import StoreError, VersionMismatch
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import StoreError, VersionMismatch
 from tests.support.stores.buckets import Bucket, Clock
 
 SIZE = 1000

@@ -23,12 +23,12 @@ from fedbucket.aggregator.strategies.mean import mean_of
 from fedbucket.aggregator.strategies.multi_krum import nearest
 from fedbucket.aggregator.strategies.robust import median_of, trimmed_mean_of
 from fedbucket.aggregator.strategies.stripes import Rule, write_data
-from fedbucket.exchange.settings import FedAdaptive
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import WeightFile, open_weights
+from fedbucket.protocol.settings import FedAdaptive
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import WeightFile, open_weights
 from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
 from tests.support.stores.backends import BACKENDS

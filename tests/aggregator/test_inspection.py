@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from fedbucket.aggregator.inspection import status, verify
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import NotFound
-from fedbucket.exchange.records import Pruned, RemovedUpdate, StoredUpdate
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import NotFound
+from fedbucket.protocol.records import Pruned, RemovedUpdate, StoredUpdate
 from tests.support.federations.arithmetic import FIRST, trained, update_file
 from tests.support.federations.federation import Federation, copied
 from tests.support.settings import CLIENTS, DEADLINE, PRIVATE, federation_settings

@@ -19,8 +19,8 @@ from fedbucket.aggregator.strategies import mean as mean_module
 from fedbucket.aggregator.strategies import stripes as stripes_module
 from fedbucket.aggregator.strategies.mean import mean_of
 from fedbucket.aggregator.strategies.stripes import Change, model_header, write_data
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.weights.file import WeightFile, open_weights
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.weights.file import WeightFile, open_weights
 from tests.support.federations import arithmetic
 from tests.support.federations.arithmetic import Arrays, file_of, model_file, update_file
 from tests.support.federations.federation import Federation

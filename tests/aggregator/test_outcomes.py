@@ -7,9 +7,9 @@ from fedbucket.aggregator.inspection import verify
 from fedbucket.aggregator.read_cache import ReadCache
 from fedbucket.aggregator.unmasking import decide_outcome, send_requests
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.memory import MemoryStore
 from tests.support.federations.masked import FIVE
 from tests.support.federations.unmasking import opened
 

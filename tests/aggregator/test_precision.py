@@ -8,9 +8,9 @@ import pytest
 from fedbucket.aggregator.strategies.precision import noise_sd, weights
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
-from fedbucket.exchange.records import StoredUpdate
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.records import StoredUpdate
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, update_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, EXAMPLES, PRIVATE, federation_settings

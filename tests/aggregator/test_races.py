@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AlreadyExists, DifferentContent
-from fedbucket.exchange.records import Cohort
-from fedbucket.exchange.stores import exists
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AlreadyExists, DifferentContent
+from fedbucket.protocol.records import Cohort
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.triggers.events import ObjectCreated
 from tests.support.federations.arithmetic import FIRST, reference, trained, update_file
 from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.federations.races import Act, race, receipt_event, schedules

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import CohortUnreadable, VersionMismatch
-from fedbucket.exchange.stores import cached
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import CohortUnreadable, VersionMismatch
+from fedbucket.protocol.stores import cached
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, file_of, mean, model_file, reference, trained, update_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import DEADLINE, PRIVATE, federation_settings

@@ -13,7 +13,7 @@ from fedbucket.aggregator.strategies import robust as robust_module
 from fedbucket.aggregator.strategies.multi_krum import nearest
 from fedbucket.aggregator.strategies.robust import median_of, trimmed_mean_of
 from fedbucket.aggregator.strategies.stripes import Rule
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import Arrays, file_of
 from tests.support.federations.weights import files_of, next_file, opened
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.operations.client_loop import Participation
+from fedbucket.deployment.self_hosted.client_loop import Participation
+from fedbucket.protocol import keys
 from tests.support.federations.warm import start_private_federation
 
 

@@ -6,10 +6,10 @@ from random import Random
 import pytest
 
 from fedbucket.aggregator.inspection import outcome, status, verify
-from fedbucket.exchange import keys
-from fedbucket.exchange.public import participants
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.public import participants
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 from tests.support.federations.federation import Federation
 from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
 from tests.support.settings import DEADLINE, federation_settings

@@ -10,10 +10,10 @@ import pytest
 from fedbucket.aggregator.inspection import status, verify
 from fedbucket.aggregator.rounds import request_stop
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.public import newest_model
-from fedbucket.exchange.weights import layout
-from fedbucket.runs.table_models import read_bucket_model
+from fedbucket.protocol import keys
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.runs.table_models import read_bucket_model
 from tests.support.data.tables import TableFederation, table_settings
 from tests.support.federations.federation import Federation
 from tests.support.federations.sum_rounds import charges_of

@@ -10,10 +10,10 @@ import pytest
 
 from fedbucket.aggregator.strategies.stripes import Change
 from fedbucket.aggregator.summary import summarise
-from fedbucket.exchange.public import FINAL
-from fedbucket.exchange.records import Cohort, StoredUpdate, Summary
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.public import FINAL
+from fedbucket.protocol.records import Cohort, StoredUpdate, Summary
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import reference
 from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, EXAMPLES, federation_settings

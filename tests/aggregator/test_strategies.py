@@ -13,13 +13,13 @@ from fedbucket.aggregator.inspection import verify
 from fedbucket.aggregator.strategies import fedadam, fedavgm
 from fedbucket.aggregator.strategies.mean import mean_of
 from fedbucket.aggregator.strategies.stripes import Rule, discard, write_data
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import CohortUnreadable
-from fedbucket.exchange.settings import FedAvgM, FederationSettings
-from fedbucket.exchange.stores import exists
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import Piece
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import CohortUnreadable
+from fedbucket.protocol.settings import FedAvgM, FederationSettings
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import Piece
 from tests.support.federations.arithmetic import FIRST, Arrays, file_of, trained
 from tests.support.federations.federation import Federation, copied
 from tests.support.federations.races import Act, race, receipt_event, schedules

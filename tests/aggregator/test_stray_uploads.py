@@ -4,10 +4,10 @@ import pytest
 
 from fedbucket.aggregator import rounds
 from fedbucket.aggregator.stray_uploads import MAX_NAMES, StrayLog, find_stray_uploads
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.triggers import dispatch
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.triggers import dispatch
+from fedbucket.protocol.triggers.events import ObjectCreated
 from tests.support.federations.connected import Federation, must
 from tests.support.studies.member_folders import MemberFolders, read_json
 

@@ -14,24 +14,24 @@ from fedbucket.aggregator.receipts import validate_answer
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import ConsentRefused, DifferentContent, SettingsError
-from fedbucket.exchange.guarantee import gaussian_mu
-from fedbucket.exchange.masking.numbers import noises, sum_fixed_point
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.public import newest_model, open_model
-from fedbucket.exchange.records import Cohort
-from fedbucket.exchange.stores import ANY_SIZE
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.plans import learner_of, unused_settings
-from fedbucket.report.bucket import read_bucket
-from fedbucket.report.reader import read_findings, read_result
-from fedbucket.tables.columns import read_split
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import ConsentRefused, DifferentContent, SettingsError
+from fedbucket.protocol.masking.numbers import noises, sum_fixed_point
+from fedbucket.protocol.privacy.guarantee import gaussian_mu
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.public import newest_model, open_model
+from fedbucket.protocol.records import Cohort
+from fedbucket.protocol.stores import ANY_SIZE
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.content.reader import read_findings, read_result
+from fedbucket.tables.rows.columns import read_split
 from tests.support.data.tables import PATIENTS, PRIVACY, TableFederation, patients, schema, table_settings
 from tests.support.federations.sum_rounds import NO_PRIVACY, charges_of, run_with_absences
 from tests.support.stores.buckets import contents

@@ -5,7 +5,7 @@ import pytest
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange import keys
+from fedbucket.protocol import keys
 from tests.support.federations.masked import MaskedFederation, masked_settings
 from tests.support.stores.watched import WatchedStore
 

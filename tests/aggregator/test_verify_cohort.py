@@ -6,9 +6,9 @@ import pytest
 
 from fedbucket.aggregator.inspection import Verdict, verify
 from fedbucket.aggregator.next_model import commit
-from fedbucket.exchange import keys
-from fedbucket.exchange.records import Cohort, Receipt, RejectionCode, StoredUpdate
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.protocol import keys
+from fedbucket.protocol.records import Cohort, Receipt, RejectionCode, StoredUpdate
+from fedbucket.protocol.stores.memory import MemoryStore
 from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
 from tests.support.stores.buckets import contents

@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import CohortUnreadable
-from fedbucket.exchange.public import FINAL
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import CohortUnreadable
+from fedbucket.protocol.public import FINAL
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, reference
 from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.settings import CLIENTS, DEADLINE, federation_settings

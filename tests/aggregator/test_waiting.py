@@ -7,10 +7,10 @@ from threading import Barrier
 import pytest
 
 from fedbucket.aggregator.rounds import Parent, handle, publish, start, sweep
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import StoreError
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import StoreError
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.memory import MemoryStore
 from tests.support.federations.arithmetic import FIRST, model_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings

@@ -12,11 +12,11 @@ import pytest
 
 from fedbucket.aggregator.rounds import aggregate, handle, record, start, sweep
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import DifferentContent, InvalidDocument, StoreUnavailable
-from fedbucket.exchange.stores import exists, put
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import DifferentContent, InvalidDocument, StoreUnavailable
+from fedbucket.protocol.stores import exists, put
+from fedbucket.protocol.triggers.events import ObjectCreated
 from tests.support.federations.arithmetic import FIRST, drift, file_of, model_file, reference, trained, update_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, DEADLINE, federation_settings

@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.environments import flower_simulation_python
 from benchmarks.training.bridge import CLIENTS, accuracies, write_federation
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.weights import layout
 
 ROOT = Path(__file__).parents[2]
 NUMPY_CLIENT = """

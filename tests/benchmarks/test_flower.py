@@ -9,9 +9,9 @@ import pytest
 from numpy.typing import NDArray
 
 from benchmarks.environments import flower_python
-from fedbucket.exchange import keys
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import model_file, update_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings

@@ -5,10 +5,10 @@ import pytest
 from benchmarks.clouds.delaying_proxy import delaying_proxy
 from benchmarks.clouds.latency import measure_checkout
 from benchmarks.clouds.latency_case import Case
-from fedbucket.emulators.storage import in_environment
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import exists, open_store
+from fedbucket.local.emulators.storage import in_environment
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import exists, open_store
 from tests.support.checkout import copy_checkout
 from tests.support.servers import emulators
 

@@ -9,8 +9,8 @@ from benchmarks.secure.masked_memory import measure
 from fedbucket.client.masking.party import Party
 from fedbucket.client.masking.upload import masked_file
 from fedbucket.client.privacy.noise import system_bytes
-from fedbucket.exchange.masking.binding import Binding
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.masking.binding import Binding
+from fedbucket.protocol.weights import layout
 from tests.support.federations.masked import FIVE, key_of, masked_settings
 
 PARENT = 100  # MiB, of which Python, NumPy and cryptography take 55

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.update import Learned
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import FedbucketError, InvalidTensorFile, TaskError
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import FedbucketError, InvalidTensorFile, TaskError
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights import layout
 from tests.support.federations import hostile
 from tests.support.federations.arithmetic import FIRST
 from tests.support.federations.federation import Federation

@@ -18,16 +18,16 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import Checkpoint, Checkpoints, Pace, pace_of_function, pace_of_machine
 from fedbucket.client.privacy.mechanisms import Mechanism, mechanism_of
 from fedbucket.client.update import Learned
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import RoundClosed, StoreError, StoreUnavailable, TrainingPaused
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights import layout
-from fedbucket.learners.neural.collation import load_batches
+from fedbucket.learners.neural.data.collation import load_batches
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
 from fedbucket.learners.neural.training import _Remaining
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import RoundClosed, StoreError, StoreUnavailable, TrainingPaused
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights import layout
 from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.neural.tasks import make_task

@@ -8,9 +8,9 @@ import pytest
 
 from fedbucket.client import consent
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import ConsentRefused
-from fedbucket.exchange.settings import Budget, ClientSettings, FederationSettings
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings
 from tests.support.federations.federation import Federation
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 from tests.support.stores.buckets import contents

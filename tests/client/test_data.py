@@ -6,8 +6,8 @@ import pytest
 
 from fedbucket.client import data
 from fedbucket.client.data import data_source, fetch
-from fedbucket.exchange.errors import NotFound, SettingsError, VersionMismatch
-from fedbucket.exchange.settings import GoogleInAzure
+from fedbucket.protocol.errors import NotFound, SettingsError, VersionMismatch
+from fedbucket.protocol.settings import GoogleInAzure
 from tests.support.stores.buckets import Bucket, Clock
 from tests.support.stores.watched import Crash, CrashingStore, Unavailable
 

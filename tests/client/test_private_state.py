@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from fedbucket.client.private_state import PrivateFolder, open_state
-from fedbucket.exchange.errors import AlreadyExists, SettingsError, StoreError
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.protocol.errors import AlreadyExists, SettingsError, StoreError
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.stores.memory import MemoryStore
 
 KEY = "orchard/checkpoints/000000/0000.safetensors"
 

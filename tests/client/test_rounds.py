@@ -13,8 +13,8 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.client.attempts import attempting
 from fedbucket.client.rounds import Client
 from fedbucket.client.update import Learned
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import (
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import (
     ConsentRefused,
     DifferentContent,
     InvalidDocument,
@@ -23,11 +23,11 @@ from fedbucket.exchange.errors import (
     StoreUnavailable,
     TaskError,
 )
-from fedbucket.exchange.records import Withdrawal
-from fedbucket.exchange.settings import Budget, FederationSettings
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.records import Withdrawal
+from fedbucket.protocol.settings import Budget, FederationSettings
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, trained, update_file
 from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.patience import PATIENCE

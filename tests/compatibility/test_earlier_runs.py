@@ -14,7 +14,7 @@ from zipfile import ZipFile
 import pytest
 
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.exchange.stores.file import FileStore
+from fedbucket.protocol.stores.file import FileStore
 
 EARLIER = Path(__file__).with_name("run_of_0.1.0.zip")
 PARENT = "run/buckets/parent/old"

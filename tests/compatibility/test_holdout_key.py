@@ -10,7 +10,7 @@ from tests.support.checkout import ROOT
 PRINT_KEYS = """
 from pathlib import Path
 from fedbucket.client.holdout_key import derive_holdout_key, public_holdout_key
-from fedbucket.exchange.settings import FederationSettings, read_client
+from fedbucket.protocol.settings import FederationSettings, read_client
 client = Path("a/client.toml")
 client.write_text(client.read_text().replace("file:///STUDY", Path.cwd().as_uri()))
 settings = FederationSettings.from_bytes(Path("parent/grove/public/study/federation.json").read_bytes(), "")

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import fedbucket
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import FederationSettings, validate
-from fedbucket.exchange.settings.releases import CONSTRAINTS, parse_version, read_schemas, required_version
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.settings.releases import CONSTRAINTS, parse_version, read_schemas, required_version
 from tests.compatibility.make_fixtures import RELEASES, open_fixture
 from tests.compatibility.released_code import run_released
 from tests.support.studies.member_folders import PRIVACY
@@ -19,8 +19,8 @@ from tests.support.studies.member_folders import TABLE as TODAYS_TABLE
 TABLE = {name: value for name, value in TODAYS_TABLE.items() if name != "holdout"}
 READER = """
 import json, sys
-from fedbucket.exchange.errors import InvalidDocument
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.errors import InvalidDocument
+from fedbucket.protocol.settings import FederationSettings
 for text in json.load(sys.stdin):
     try:
         print(bool(FederationSettings.from_bytes(text.encode(), "")))

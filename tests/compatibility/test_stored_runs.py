@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 import fedbucket
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 from tests.compatibility.json_fields import field_names
 from tests.compatibility.make_fixtures import CLIENTS, EPSILON, READERS, ROUNDS, TASK_COMMITS, open_fixture
 from tests.support.patience import PATIENCE

@@ -6,7 +6,7 @@ from importlib.util import find_spec
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 from tests.compatibility.make_fixtures import COMMITS, FIXTURES
 from tests.compatibility.surface import describe, python_api
 from tests.support.checkout import ROOT

@@ -10,14 +10,14 @@ import pytest
 from click.testing import CliRunner
 
 import fedbucket
-from fedbucket.commands import main
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import read_federation
-from fedbucket.exchange.settings.releases import required_version
-from fedbucket.exchange.stores import open_store
 from fedbucket.local.simulator import Simulator
-from fedbucket.report.reader import read_result
-from fedbucket.tables.verdict import judge_table
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import read_federation
+from fedbucket.protocol.settings.releases import required_version
+from fedbucket.protocol.stores import open_store
+from fedbucket.reports.content.reader import read_result
+from fedbucket.tables.checks.verdict import judge_table
+from fedbucket.ui.cli import main
 from tests.support.data.tables import NUMERIC, table_of
 from tests.support.studies.parties import DRAFT, Parties
 

@@ -7,14 +7,14 @@ import pytest
 
 import fedbucket
 from fedbucket.aggregator.rounds import request_stop, start
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AccessDenied, TaskError
-from fedbucket.exchange.weights import layout
-from fedbucket.operations.client_loop import Participation
-from fedbucket.operations.parent_loop import list_finished, report_outcomes
-from fedbucket.report import page
-from fedbucket.report.bucket import read_bucket
-from fedbucket.runs.watch import Watch, status_of
+from fedbucket.deployment.self_hosted.client_loop import Participation
+from fedbucket.deployment.self_hosted.parent_loop import list_finished, report_outcomes
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AccessDenied, TaskError
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.render import page
+from fedbucket.reports.runs.watch import Watch, status_of
 from tests.support.federations.arithmetic import FIRST, model_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import PRIVATE, federation_settings
@@ -61,7 +61,7 @@ def test_a_clients_report_does_not_mistake_hidden_rounds_for_missing_ones():
 
 def test_the_python_api_opens_a_federation_with_a_clients_permissions(monkeypatch):
     federation = new_federation().run()
-    monkeypatch.setattr("fedbucket.runs.lookup.open_store", lambda _: view_of(federation, "alder"))
+    monkeypatch.setattr("fedbucket.reports.runs.lookup.open_store", lambda _: view_of(federation, "alder"))
     run = fedbucket.open("s3://parent", federation="orchard")
     assert run.finished
     assert layout.load(federation.models[-1]).keys() == run.weights().keys()

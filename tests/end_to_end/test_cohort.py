@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import main
-from fedbucket.exchange.settings import read_federation
 from fedbucket.local.simulator import Simulator
+from fedbucket.protocol.settings import read_federation
+from fedbucket.ui.cli import main
 from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
 from tests.support.studies.parties import Parties
 

@@ -9,14 +9,14 @@ import pytest
 from fedbucket.aggregator.inspection import status, verify
 from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import DifferentContent, InvalidTensorFile, LedgerError, SettingsError, StoreUnavailable
-from fedbucket.exchange.guarantee import gaussian_epsilon
-from fedbucket.exchange.settings import FederationSettings, read_federation
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights import layout
-from fedbucket.operations import start as starting
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import DifferentContent, InvalidTensorFile, LedgerError, SettingsError, StoreUnavailable
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon
+from fedbucket.protocol.settings import FederationSettings, read_federation
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.propose import start as starting
 from tests.support.federations import private
 from tests.support.federations.arithmetic import FIRST, model_file, reference
 from tests.support.federations.federation import Federation

@@ -3,21 +3,21 @@
 import numpy as np
 import pytest
 
+from fedbucket.client.consortium import budgets
 from fedbucket.client.holdout_key import derive_holdout_key, public_holdout_key
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.client.studies import budgets
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import LedgerError
-from fedbucket.exchange.settings import Budget, ClientSettings, FileFormat
-from fedbucket.exchange.statement import privacy_statement
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.sums import Total
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.additive.evaluation import read_evaluation
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.row_flow import read_flow
-from fedbucket.tables.columns import Split, read_split
-from fedbucket.tables.sources import Source
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import LedgerError
+from fedbucket.protocol.privacy.statement import privacy_statement
+from fedbucket.protocol.settings import Budget, ClientSettings, FileFormat
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.sums import Total
+from fedbucket.protocol.weights import layout
+from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.rows.columns import Split, read_split
 from tests.support.data.tables import NUMERIC, schema, table_settings
 from tests.support.studies.member_folders import TABLE, MemberFolders, read_json, run, text
 

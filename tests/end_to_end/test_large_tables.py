@@ -8,11 +8,12 @@ from uuid import uuid4
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import main
-from fedbucket.deployment.client_side import job
-from fedbucket.exchange.errors import TaskError
+from fedbucket.deployment.runtime.client_side import job
 from fedbucket.learners.sums.table_sums import TableSums
-from fedbucket.tables import limits, parsing
+from fedbucket.protocol.errors import TaskError
+from fedbucket.tables.formats import limits
+from fedbucket.tables.rows import parsing
+from fedbucket.ui.cli import main
 from tests.support.data.blocks import client_with, sum_round, use_tiny_blocks, visits, write_parts
 from tests.support.data.tables import NUMERIC, schema, table_settings
 from tests.support.studies import deployed_member

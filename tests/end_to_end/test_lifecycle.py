@@ -7,13 +7,13 @@ import pytest
 
 from fedbucket.aggregator import inspection
 from fedbucket.aggregator.rounds import request_stop
-from fedbucket.client.studies.deciding import record_withdrawal
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import read_opening
-from fedbucket.exchange.endings import AS_INTENDED, FAILED
-from fedbucket.exchange.public import newest_model
-from fedbucket.exchange.weights import layout
-from fedbucket.operations.retention import list_removable_updates
+from fedbucket.client.consortium.deciding import record_withdrawal
+from fedbucket.deployment.self_hosted.retention import list_removable_updates
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import read_opening
+from fedbucket.protocol.endings import AS_INTENDED, FAILED
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import reference
 from tests.support.settings import CLIENTS, DEADLINE
 from tests.support.stores.buckets import contents, foreign_keys

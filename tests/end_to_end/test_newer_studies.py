@@ -3,12 +3,12 @@
 import pytest
 
 from fedbucket.aggregator.studies import open_study, propose
-from fedbucket.client.studies import relay
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import Decision, Members
-from fedbucket.exchange.documents import find
-from fedbucket.exchange.errors import UpgradeNeeded
-from fedbucket.exchange.stores import exists
+from fedbucket.client.consortium import relay
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import Decision, Members
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.errors import UpgradeNeeded
+from fedbucket.protocol.stores import exists
 from tests.support.federations.arithmetic import FIRST, model_file
 from tests.support.studies.consortium import Consortium
 from tests.support.studies.member_folders import ID, NAME, TABLE, MemberFolders, read_json, run, text
@@ -91,7 +91,7 @@ def test_start_and_status_name_the_parties_that_are_too_old_or_unknown(tmp_path,
     parties.invite(), parties.admit("lyon", "genoa", "porto")
     parties.run("genoa", "client run client.toml --once")
     with monkeypatch.context() as patch:
-        patch.setattr("fedbucket.exchange.heartbeats.__version__", "0.2.10")
+        patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.2.10")
         parties.run("lyon", "client run client.toml --once")
         parties.run("parent", f"parent run {parties.url} --once")
     for output in (parties.parent("start federation.toml --purpose why"), parties.parent("status --study readmission")):
@@ -112,7 +112,7 @@ def test_start_asks_before_it_proposes_a_new_kind_of_study_to_functions_that_may
     refused = run(*newer)
     assert refused.exit_code == 1
     assert "alder may still run 0.2.0" in text(refused)
-    monkeypatch.setattr("fedbucket.commands.start.is_interactive", lambda: True)
+    monkeypatch.setattr("fedbucket.ui.cli.study.start.is_interactive", lambda: True)
     assert run(*newer, input="n").exit_code == 1
     assert not exists(grove.bucket, str(keys.Settings("grove.newer")))
     assert run(*newer, "--yes").exit_code == 0

@@ -9,24 +9,24 @@ import docx
 import pytest
 
 from fedbucket import TableModel
-from fedbucket.commands import approve
-from fedbucket.commands.compare import in_words
-from fedbucket.commands.results import results_in_words
-from fedbucket.commands.start_text import format_proposal
-from fedbucket.console import member as member_pages
-from fedbucket.consortium import overview
-from fedbucket.consortium.local_checks import LocalChecks
-from fedbucket.consortium.preparation import PreparedStudy
-from fedbucket.exchange.notices import FOLDED_IN_RESULTS, FOLDED_ON_SHEET, SEVERITIES, Notice
-from fedbucket.report import page
-from fedbucket.report.bucket import read_bucket
-from fedbucket.report.compared import compare
-from fedbucket.report.reader import read_result, read_settings
-from fedbucket.report.recorded import Recorded
-from fedbucket.report.study_notices import list_study_notices
-from fedbucket.report.word import write_document
-from fedbucket.results.stored_notices import read_notices, store_notices
-from fedbucket.runs.folder import RunFolder
+from fedbucket.learners.results.stored_notices import read_notices, store_notices
+from fedbucket.protocol.notices import FOLDED_IN_RESULTS, FOLDED_ON_SHEET, SEVERITIES, Notice
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.content.compared import compare
+from fedbucket.reports.content.reader import read_result, read_settings
+from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.reports.render import page
+from fedbucket.reports.render.word import write_document
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.studies.approve.local_checks import LocalChecks
+from fedbucket.studies.monitor import overview
+from fedbucket.studies.propose.preparation import PreparedStudy
+from fedbucket.ui.cli.consortium import approve
+from fedbucket.ui.cli.output.compare import in_words
+from fedbucket.ui.cli.output.results import results_in_words
+from fedbucket.ui.cli.study.start_text import format_proposal
+from fedbucket.ui.console import member as member_pages
 from tests.support.studies.member_folders import PRIVACY, MemberFolders, run
 from tests.support.ui.visitor import COUNT, Visitor, finish
 

@@ -8,26 +8,26 @@ import pytest
 from hypothesis import HealthCheck, given, reject, settings
 from hypothesis import strategies as st
 
-from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.commands.join import check_data
-from fedbucket.consortium.joining import Draft
-from fedbucket.exchange.errors import PrivacyError, SettingsError
-from fedbucket.exchange.invitations import Invitation
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.settings import Agreement, ClientSettings
-from fedbucket.exchange.statement import privacy_statement
-from fedbucket.exchange.sums import SUM
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.learner import Study, run_in_memory
 from fedbucket.learners.sums.plans import learner_for
-from fedbucket.operations.start import describe_noise_level, first_table_model
-from fedbucket.operations.table_check import check_table
-from fedbucket.tables.columns import Split, read_split
-from fedbucket.tables.fitness import assess
+from fedbucket.protocol.consortium.invitations import Invitation
+from fedbucket.protocol.errors import PrivacyError, SettingsError
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.privacy.statement import privacy_statement
+from fedbucket.protocol.settings import Agreement, ClientSettings
+from fedbucket.protocol.sums import SUM
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.studies.check.table_check import check_table
+from fedbucket.studies.members.joining import Draft
+from fedbucket.studies.propose.start import describe_noise_level, first_table_model
+from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.rows.columns import Split, read_split
+from fedbucket.ui.cli.consortium.join import check_data
 from tests.support.data.tables import NUMERIC, patients, schema, table_of, table_settings
 from tests.support.studies.extreme_studies import ORDINARY, PRIVATE_SUM_MODELS, WARD, extra_rows, studies, write_rows
 

@@ -12,10 +12,10 @@ import statsmodels.api as sm
 import statsmodels.formula.api as smf
 from click.testing import CliRunner
 
-from fedbucket.commands import main
-from fedbucket.exchange.settings import read_federation
 from fedbucket.learners.kinds import kind_of
 from fedbucket.local.simulator import Simulator
+from fedbucket.protocol.settings import read_federation
+from fedbucket.ui.cli import main
 from tests.support.learners.regression import TERMS, assert_equals_reference, pool, simulate_sites, write_sites
 
 GLM = ["--model", "glm", "--target", "y", "--reference", "stage=1", "--no-site-effects"]
@@ -85,7 +85,7 @@ def test_results_are_printed_before_the_page_and_survive_a_fault_in_it(cli, monk
         click.echo("drawing the page")
         raise ZeroDivisionError
 
-    monkeypatch.setattr("fedbucket.report.page.render", fail)
+    monkeypatch.setattr("fedbucket.reports.render.page.render", fail)
     new(cli, pool(simulate_sites("binomial")), *GLM, "--no-privacy")
     before, drawing, _ = cli(*RUN).partition("drawing the page")
     assert drawing

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedbucket.exchange.public import read_settings
+from fedbucket.protocol.public import read_settings
 from tests.support.studies.parties import DRAFT, Parties
 
 pytestmark = pytest.mark.lengthy
@@ -63,7 +63,7 @@ def test_start_gives_up_version_4_for_an_older_member_unless_it_is_set(tmp_path,
 
     assert start("current")[1].version == 4
     with monkeypatch.context() as patch:
-        patch.setattr("fedbucket.exchange.heartbeats.__version__", "0.3.0")
+        patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.3.0")
         parties.run("lyon", "client run client.toml --once")
     output, glm = start("reduced")
     assert (glm.version, len(glm.site_effects)) == (2, 4)

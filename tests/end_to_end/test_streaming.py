@@ -10,10 +10,12 @@ import pandas as pd
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import check, client_personalize, new, predict, run
-from fedbucket.consortium import local_checks
-from fedbucket.exchange.settings import read_client, read_federation
-from fedbucket.tables import parsing
+from fedbucket.protocol.settings import read_client, read_federation
+from fedbucket.studies.approve import local_checks
+from fedbucket.tables.rows import parsing
+from fedbucket.ui.cli.client import client_personalize
+from fedbucket.ui.cli.output import predict
+from fedbucket.ui.cli.study import check, new, run
 from tests.support.data.blocks import visits, write_parts
 from tests.support.data.streaming import use_tiny_limits
 from tests.support.studies.parties import DRAFT, Parties, write_table

@@ -8,7 +8,7 @@ import onnxruntime
 import pandas as pd
 import pytest
 
-from fedbucket.exchange.settings import read_federation
+from fedbucket.protocol.settings import read_federation
 from tests.support.studies.member_folders import run, text
 
 pytestmark = pytest.mark.lengthy

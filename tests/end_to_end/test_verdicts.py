@@ -12,19 +12,19 @@ from hypothesis import strategies as st
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.commands.join import check_data
-from fedbucket.consortium.joining import Draft
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import PrivacyError, SettingsError, TaskError
-from fedbucket.exchange.invitations import Invitation
-from fedbucket.exchange.settings import Agreement, ClientSettings
-from fedbucket.exchange.settings.models import MODELS
-from fedbucket.exchange.stores import exists
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
-from fedbucket.operations.start import first_model
-from fedbucket.tables.verdict import judge_table
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.invitations import Invitation
+from fedbucket.protocol.errors import PrivacyError, SettingsError, TaskError
+from fedbucket.protocol.settings import Agreement, ClientSettings
+from fedbucket.protocol.settings.tables.models import MODELS
+from fedbucket.protocol.stores import exists
+from fedbucket.studies.members.joining import Draft
+from fedbucket.studies.propose.start import first_model
+from fedbucket.tables.checks.verdict import judge_table
+from fedbucket.ui.cli.consortium.join import check_data
 from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_settings
 from tests.support.studies.extreme_studies import HEADER, ORDINARY, PRIVATE_SUM_MODELS, extra_rows, studies, write_rows
 from tests.support.studies.member_folders import MemberFolders, text

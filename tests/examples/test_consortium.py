@@ -8,8 +8,8 @@ import pytest
 from botocore.exceptions import ClientError
 
 from examples import consortium
-from fedbucket.exchange import keys
-from fedbucket.exchange.records import Finished
+from fedbucket.protocol import keys
+from fedbucket.protocol.records import Finished
 from tests.support.servers.minio import running_minio
 
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from benchmarks.tables.loans import EXAMPLE, WAYS, measure, table
-from fedbucket.exchange.settings import read_federation
+from fedbucket.protocol.settings import read_federation
 
 FOLDER = EXAMPLE.parent
 

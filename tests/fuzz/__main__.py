@@ -59,7 +59,7 @@ def fuzz(target: str, flags: list[str]) -> None:
     """Hand this process over to libFuzzer."""
     import atheris
 
-    with atheris.instrument_imports(include=["fedbucket.exchange", "json", "tomllib"]):
+    with atheris.instrument_imports(include=["fedbucket.protocol", "json", "tomllib"]):
         from tests.fuzz.targets import TARGETS
 
     atheris.Setup([sys.argv[0], *flags], lambda data: TARGETS[target](bytes(data)))

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import safetensors
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import InvalidDocument, InvalidEvent, InvalidTensorFile, SettingsError
-from fedbucket.exchange.settings import FederationSettings, client_from_environment
-from fedbucket.exchange.stores.protocol import is_key
-from fedbucket.exchange.triggers.events import from_event_grid, from_gcs, from_s3
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import InvalidDocument, InvalidEvent, InvalidTensorFile, SettingsError
+from fedbucket.protocol.settings import FederationSettings, client_from_environment
+from fedbucket.protocol.stores.protocol import is_key
+from fedbucket.protocol.triggers.events import from_event_grid, from_gcs, from_s3
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, update_file
 from tests.support.settings import PRIVATE, federation_settings
 

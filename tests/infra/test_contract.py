@@ -1,4 +1,4 @@
-"""The contract of `infra/`, applied by Terraform itself, says of keys what exchange/keys/ says, and of logs what the
+"""The contract of `infra/`, applied by Terraform itself, says of keys what protocol/keys/ says, and of logs what the
 handlers log."""
 
 import re
@@ -11,10 +11,10 @@ import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import ConsentRefused
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.triggers.logs import JsonLines
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.triggers.logs import JsonLines
 from tests.infra.conditions import ADD, READ, WRITE, abac_allows, iam_allows
 from tests.infra.terraform import INFRA, MODULES, apply, blocks, text_of
 from tests.support.federations.federation import Federation

@@ -7,7 +7,7 @@ import tomllib
 import click
 import pytest
 
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 from tests.infra.deploy_guide import DEPLOY, blocks_under
 from tests.infra.terraform import INFRA, blocks, text_of
 

@@ -14,20 +14,20 @@ from zipfile import ZipFile
 import pytest
 
 import emulation
+from fedbucket.client.consortium.tasks import list_approvable_files
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.client.studies.tasks import list_approvable_files
-from fedbucket.cloud.azure_pip import AZURE_PIP_OPTIONS
-from fedbucket.cloud.prerequisites import require_scheduler
-from fedbucket.cloud.terraform_cards import check_client_card
-from fedbucket.cloud.terraform_root import Root
-from fedbucket.deployment.client_side import side
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange.consortium import read_members
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.invitations import read_card, read_invitation
-from fedbucket.exchange.settings import read_client
-from fedbucket.exchange.stores import open_store
+from fedbucket.deployment.cloud.azure_pip import AZURE_PIP_OPTIONS
+from fedbucket.deployment.cloud.prerequisites import require_scheduler
+from fedbucket.deployment.cloud.terraform_cards import check_client_card
+from fedbucket.deployment.cloud.terraform_root import Root
+from fedbucket.deployment.runtime.client_side import side
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol.consortium.invitations import read_card, read_invitation
+from fedbucket.protocol.consortium.records import read_members
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.stores import open_store
 from tests.infra import terraform_stand_in
 from tests.infra.deploy_guide import blocks_under
 from tests.infra.terraform import INFRA, blocks, text_of
@@ -216,7 +216,7 @@ def test_a_package_that_is_too_large_for_azure_is_refused_unless_a_job_trains(pa
     for name in ("torch", "transformers", "PIL"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "library.so").write_bytes(bytes(4 * 10**6))
-    monkeypatch.setattr("fedbucket.cloud.packaging.ROOM", 10 * 10**6)
+    monkeypatch.setattr("fedbucket.deployment.cloud.packaging.ROOM", 10 * 10**6)
     options = f"{AZURE} --libraries {tmp_path} --encoders"
     printed = join(parties, "genoa", f"{options} --auto-approve", 1, "large")
     assert "room for 10 MB" in printed

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import exists
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import exists
 from tests.installation.environments import Installed
 from tests.support.checkout import ROOT, copy_checkout
 from tests.support.deployment.own_machine import PLAIN, Own

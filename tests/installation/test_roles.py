@@ -9,9 +9,9 @@ from zipfile import ZipFile
 import numpy as np
 import pytest
 
-from fedbucket.commands import COMMANDS
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange.weights import layout
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol.weights import layout
+from fedbucket.ui.cli import COMMANDS
 from tests.installation.environments import Installed
 from tests.support.checkout import ROOT
 from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
@@ -70,7 +70,7 @@ def test_the_wheel_holds_fedbucket_alone(wheel: Path) -> None:
     with ZipFile(wheel) as content:
         names = content.namelist()
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {"fedbucket"}
-    assert {"fedbucket/exchange/keys/__init__.py", "fedbucket/report/templates/report.html"} <= set(names)
+    assert {"fedbucket/protocol/keys/__init__.py", "fedbucket/reports/render/templates/report.html"} <= set(names)
     assert {name for name in names if "test" in name.lower()} == {"fedbucket/local/common_test_set.py"}
 
 

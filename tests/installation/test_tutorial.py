@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.emulators.azure_tools import find_azurite
+from fedbucket.local.emulators.azure_tools import find_azurite
 from tests.support.checkout import ROOT
 from tests.support.ui.tutorial import Reader
 

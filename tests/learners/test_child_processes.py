@@ -5,9 +5,9 @@ import sys
 import numpy as np
 import pytest
 
-from fedbucket.exchange.task_files import read_task_files
 from fedbucket.learners.arrays.task import load_array_task
 from fedbucket.learners.neural.task import load_task
+from fedbucket.protocol.task_files import read_task_files
 from tests.support.settings import federation_settings
 
 ROWS = """

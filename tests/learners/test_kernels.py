@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedbucket.learners.regression.clipped_sums import _multiply
+from fedbucket.learners.regression.private_fit.clipped_sums import _multiply
 from fedbucket.learners.trees.binning import _count_cuts
 
 

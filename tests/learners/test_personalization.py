@@ -8,15 +8,15 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from fedbucket.exchange.errors import TaskError, TooFewRows
-from fedbucket.exchange.settings import Table, validate
-from fedbucket.exchange.weights import layout
-from fedbucket.learners.neural.evaluation import evaluate
-from fedbucket.learners.neural.personalization import personalize_module
+from fedbucket.learners.neural.assessment.evaluation import evaluate
+from fedbucket.learners.neural.assessment.personalization import personalize_module
 from fedbucket.learners.neural.task import task_of
 from fedbucket.learners.neural.weights import arrays_of
 from fedbucket.learners.personalization import UNCHANGED, choose_candidate, split_folds
-from fedbucket.tables.training_rows import read_training_rows
+from fedbucket.protocol.errors import TaskError, TooFewRows
+from fedbucket.protocol.settings import Table, validate
+from fedbucket.protocol.weights import layout
+from fedbucket.tables.rows.training_rows import read_training_rows
 
 X = torch.randn(240, 2, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()

@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
-from fedbucket.audit.hostile_tables import honest_states, hostile_state
-from fedbucket.exchange.guarantee import gaussian_mu
 from fedbucket.learners.sums.learner import Study, Total, run_in_memory
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.learners.sums.row_flow import read_flow
-from fedbucket.tables.columns import read_split
+from fedbucket.protocol.privacy.guarantee import gaussian_mu
+from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state
+from fedbucket.tables.rows.columns import read_split
 from tests.support.data.tables import NUMERIC, table_of
 
 INPUTS = {"age": NUMERIC, "dose": NUMERIC}

@@ -8,9 +8,9 @@ import torch
 from scipy.stats import ttest_1samp
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural.scoring import score, score_constant
+from fedbucket.learners.neural.assessment.scoring import score, score_constant
 from fedbucket.learners.neural.task import Task
-from fedbucket.results.scores import Scores, average, gains, is_error
+from fedbucket.learners.results.scores import Scores, average, gains, is_error
 from tests.support.neural.task_file import task
 
 AUC = """

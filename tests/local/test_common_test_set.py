@@ -5,8 +5,8 @@ import json
 import pytest
 
 import fedbucket
-from fedbucket.exchange.errors import FedbucketError
 from fedbucket.local.simulator import Simulator
+from fedbucket.protocol.errors import FedbucketError
 from tests.support.learners.table_studies import rows, write_study, write_table
 
 pytestmark = pytest.mark.lengthy

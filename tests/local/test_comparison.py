@@ -8,12 +8,12 @@ import pytest
 import torch
 
 from fedbucket.aggregator import rounds
-from fedbucket.exchange.errors import TaskError
 from fedbucket.local.comparison import Comparison, in_summary
 from fedbucket.local.learner import LocalSites
 from fedbucket.local.run import run_federation
-from fedbucket.runs.folder import RunFolder, read_folder
-from fedbucket.scaffold import new_federation
+from fedbucket.protocol.errors import TaskError
+from fedbucket.reports.runs.folder import RunFolder, read_folder
+from fedbucket.studies.create import new_federation
 from tests.support.settings import federation_settings
 
 QUICKLY = '\n[baseline_train]\noptimizer = "adam"\nlearning_rate = 1.0\n'

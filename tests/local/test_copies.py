@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.exchange import keys
 from fedbucket.local.forked_clients import can_fork
 from fedbucket.local.run import run_federation
-from fedbucket.runs.folder import read_folder
+from fedbucket.protocol import keys
+from fedbucket.reports.runs.folder import read_folder
 from tests.support.patience import PATIENCE
 from tests.support.ui.command_line import ROUNDS, model_of, new_federation
 
@@ -21,7 +21,7 @@ from tests.support.ui.command_line import ROUNDS, model_of, new_federation
 THREE_COPIES = """
 from fedbucket.local import simulator
 simulator._MIN_FORK_SECONDS, simulator.cores = 0, lambda: 3
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 main()
 """
 THREADS = """

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from examples.masked import mask
-from fedbucket.scaffold import new_federation
+from fedbucket.studies.create import new_federation
 from tests.support.patience import PATIENCE
 
 ROUNDS = 4

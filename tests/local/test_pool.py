@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.exchange.errors import RunStopped
 from fedbucket.local import executor, pool
 from fedbucket.local.run import run_federation
-from fedbucket.runs.folder import RunFolder, read_folder
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.reports.runs.folder import RunFolder, read_folder
 from tests.support.patience import PATIENCE
 from tests.support.ui.command_line import new_federation
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import ANY_SIZE
-from fedbucket.runs.folder import RunFolder
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import ANY_SIZE
+from fedbucket.reports.runs.folder import RunFolder
 
 RELEASE, UPDATE = str(keys.Release("orchard", 0)), str(keys.Answer("orchard", "birch", 0))
 DATA = bytes(range(251)) * 20_000

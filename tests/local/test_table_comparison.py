@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 import fedbucket
-from fedbucket.commands.results import results_in_words
-from fedbucket.report.reader import read_result
-from fedbucket.report.word import write_document
-from fedbucket.runs.folder import RunFolder
-from fedbucket.runs.journal import read_rounds
+from fedbucket.reports.content.reader import read_result
+from fedbucket.reports.render.word import write_document
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.journal import read_rounds
+from fedbucket.ui.cli.output.results import results_in_words
 from fedbucket.wording import metric
 from tests.support.learners.table_studies import cli
 

@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 from fedbucket.client.attempts import Attempt
 from fedbucket.client.consent import Agreed
 from fedbucket.client.ledger.chain import Charge, GaussianCharge, Genesis, PrunedReleases, Released, UnmaskedCohort
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.errors import InvalidDocument
-from fedbucket.exchange.records import Withdrawal
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.errors import InvalidDocument
+from fedbucket.protocol.records import Withdrawal
+from fedbucket.protocol.settings import FederationSettings
 from tests.support.federations import hostile
 from tests.support.federations.records import RECORDS
 from tests.support.settings import CLIENTS, PRIVATE, federation_settings

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedbucket.exchange import strict_json
-from fedbucket.exchange.documents import Document, sha256
-from fedbucket.exchange.errors import InvalidDocument
-from fedbucket.exchange.records import (
+from fedbucket.protocol import strict_json
+from fedbucket.protocol.documents import Document, sha256
+from fedbucket.protocol.errors import InvalidDocument
+from fedbucket.protocol.records import (
     Finished,
     Ticket,
     UnmaskAnswer,
@@ -21,7 +21,7 @@ from fedbucket.exchange.records import (
     UnmaskTicket,
     Withdrawal,
 )
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.settings import FederationSettings
 from tests.support.federations.records import DIGEST, RECORDS
 from tests.support.settings import federation_settings
 

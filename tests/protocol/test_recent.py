@@ -2,9 +2,9 @@
 
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.recent import find_newest_model_from
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.protocol import keys
+from fedbucket.protocol.recent import find_newest_model_from
+from fedbucket.protocol.stores.memory import MemoryStore
 
 
 @pytest.mark.parametrize("federation", ["orchard", "valley.orchard"])

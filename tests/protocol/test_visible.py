@@ -4,7 +4,7 @@ import unicodedata
 
 import pytest
 
-from fedbucket.exchange.visible import is_visible, visible
+from fedbucket.protocol.visible import is_visible, visible
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """Numbers that rounding would make misleading."""
 
-from fedbucket.results.scores import Gain
+from fedbucket.learners.results.scores import Gain
 from fedbucket.wording import gained, metric
 
 

@@ -15,11 +15,11 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from fedbucket.aliases import MOVED
-from fedbucket.commands import COMMANDS
-from fedbucket.exchange import errors
-from fedbucket.exchange.settings.models import MODELS
 from fedbucket.learners.kinds import KINDS, kind_named
 from fedbucket.learners.sums.kind import SumKind
+from fedbucket.protocol import errors
+from fedbucket.protocol.settings.tables.models import MODELS
+from fedbucket.ui.cli import COMMANDS
 from tests.repository import imports as house
 from tests.repository.imports import (
     HOUSE,
@@ -39,10 +39,10 @@ from tests.repository.imports import (
 # Rooms: an import of one of these belongs below one of those paths, and nowhere else.
 CLOUDS = {"google", "azure", "boto3", "botocore", "requests", "urllib3", "functions_framework", "cloudevents"}
 CLOUD_ROOMS = (
-    "fedbucket/exchange/stores/",
+    "fedbucket/protocol/stores/",
     "gcp_function/",
     "azure_function/",
-    "fedbucket/emulators/",
+    "fedbucket/local/emulators/",
     "emulation/",
     "tests/",
 )
@@ -52,16 +52,16 @@ TORCH_ROOMS = (
     "fedbucket/learners/encoder/network.py",
     "fedbucket/learners/encoder/kind.py",  # sets the number of threads, on demand
     "fedbucket/learners/superseded/counting_task.py",
-    "fedbucket/connection/weights.py",  # returns a state dict, on demand
+    "fedbucket/deployment/connect/weights.py",  # returns a state dict, on demand
     "examples/",
     "benchmarks/",
     "tests/",
     "fedbucket/client/device.py",  # asks torch on demand whether a GPU exists
-    "fedbucket/scaffold/task.py",  # the file that an organisation begins with, and its kin
-    "fedbucket/scaffold/image_task.py",
-    "fedbucket/scaffold/text_task.py",
-    "fedbucket/scaffold/lora_text_task.py",
-    "fedbucket/scaffold/flower_task.py",
+    "fedbucket/studies/create/task.py",  # the file that an organisation begins with, and its kin
+    "fedbucket/studies/create/image_task.py",
+    "fedbucket/studies/create/text_task.py",
+    "fedbucket/studies/create/lora_text_task.py",
+    "fedbucket/studies/create/flower_task.py",
 )
 PICKLES = {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "joblib", "marshal", "shelve"}
 
@@ -90,7 +90,7 @@ def test_the_imports_are_seen() -> None:
     assert len(imports()) > 200
     assert {"exchange", "aggregator", "client", "torch", "numpy", "pydantic"} <= {found.top for found in imports()}
     assert any(
-        found.path == "aggregator/rounds.py" and found.module == "fedbucket.exchange.triggers.events"
+        found.path == "aggregator/rounds.py" and found.module == "fedbucket.protocol.triggers.events"
         for found in imports()
     )
 
@@ -117,10 +117,10 @@ KIND_FOLDERS = {name.partition(".")[0] for name in KINDS.values()}
 # Code that exists for one kind alone, with that kind's folder.
 FOR_ONE_KIND = {
     "fedbucket/learners/kinds.py": "arrays",  # tells a NumPy task from a PyTorch task
-    "fedbucket/connection/pytorch.py": "neural",  # `round.train`
-    "fedbucket/audit/one_round.py": "neural",  # audits DP-SGD
-    "fedbucket/deployment/torchrun.py": "neural",  # starts the ranks of private PyTorch rounds
-    "fedbucket/runs/export_files.py": "neural",  # `--to peft`
+    "fedbucket/deployment/connect/pytorch.py": "neural",  # `round.train`
+    "fedbucket/studies/audit/one_round.py": "neural",  # audits DP-SGD
+    "fedbucket/deployment/runtime/torchrun.py": "neural",  # starts the ranks of private PyTorch rounds
+    "fedbucket/reports/runs/export_files.py": "neural",  # `--to peft`
     "fedbucket/local/statistics.py": "statistics",  # `fedbucket statistics`
 }
 
@@ -145,7 +145,7 @@ def test_every_table_model_has_a_kind_and_an_unknown_one_is_refused() -> None:
 
 
 def test_no_modules_import_each_other() -> None:
-    assert "fedbucket.exchange.keys" in graph()["fedbucket.aggregator.rounds"]
+    assert "fedbucket.protocol.keys" in graph()["fedbucket.aggregator.rounds"]
     assert house.circles() == []
 
 
@@ -189,11 +189,11 @@ def test_a_released_module_path_gives_the_current_module(released) -> None:
 
 
 def test_a_circle_of_imports_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    back = house.Import("fedbucket/exchange/keys.py", 1, "fedbucket.aggregator.rounds", lazy=False, typing=False)
+    back = house.Import("fedbucket/protocol/keys.py", 1, "fedbucket.aggregator.rounds", lazy=False, typing=False)
     found = [*imports(), back]
     monkeypatch.setattr(house, "imports", lambda: found)
     assert house.circles()
-    assert house.upward_imports() == ["fedbucket/exchange/keys.py:1 imports fedbucket.aggregator.rounds"]
+    assert house.upward_imports() == ["fedbucket/protocol/keys.py:1 imports fedbucket.aggregator.rounds"]
 
 
 def test_nothing_is_imported_by_the_name_of_its_folder() -> None:
@@ -240,8 +240,13 @@ def test_nothing_but_the_retention_command_removes_an_object() -> None:
 
     A run's own bucket removes what a loss of power has cut.
     """
-    rooms = ("fedbucket/exchange/stores/", "fedbucket/operations/retention.py", "fedbucket/runs/bucket.py", "tests/")
-    rooms += ("fedbucket/client/studies/relay.py",)  # masking keys, in a store of their own
+    rooms = (
+        "fedbucket/protocol/stores/",
+        "fedbucket/deployment/self_hosted/retention.py",
+        "fedbucket/reports/runs/bucket.py",
+        "tests/",
+    )
+    rooms += ("fedbucket/client/consortium/relay.py",)  # masking keys, in a store of their own
     calls = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in sources()
@@ -249,7 +254,7 @@ def test_nothing_but_the_retention_command_removes_an_object() -> None:
         for node in ast.walk(ast.parse(path.read_bytes()))
         if isinstance(node, ast.Attribute) and node.attr in {"remove", "_remove"}
     ]
-    assert any(call.startswith("fedbucket/operations/retention.py") for call in calls), (
+    assert any(call.startswith("fedbucket/deployment/self_hosted/retention.py") for call in calls), (
         "a parser that sees nothing passes all"
     )
     assert [call for call in calls if not call.startswith(rooms)] == []
@@ -271,7 +276,7 @@ HEAVY = [
 def modules_of(*packages: str) -> list[str]:
     """All modules below these packages, but for the stores, which import a cloud's SDK when they are opened."""
     names = [module_of(path) for path in production() if module_of(path).partition(".")[2].startswith(packages)]
-    return [name for name in names if not name.startswith("fedbucket.exchange.stores.")]
+    return [name for name in names if not name.startswith("fedbucket.protocol.stores.")]
 
 
 def loaded_by(modules: list[str]) -> list[str]:
@@ -284,12 +289,12 @@ def loaded_by(modules: list[str]) -> list[str]:
 
 def test_the_parents_side_starts_without_what_only_clients_need() -> None:
     modules = modules_of("exchange", "aggregator")
-    assert {"fedbucket.aggregator.rounds", "fedbucket.exchange.stores"} <= set(modules)
+    assert {"fedbucket.aggregator.rounds", "fedbucket.protocol.stores"} <= set(modules)
     assert loaded_by(modules) == []
 
 
 def test_the_command_line_and_the_help_of_each_command_load_no_library_of_a_role() -> None:
-    assert loaded_by(["fedbucket.commands", *(f"fedbucket.commands.{module}" for module in COMMANDS.values())]) == []
+    assert loaded_by(["fedbucket.ui.cli", *(f"fedbucket.ui.cli.{module}" for module in COMMANDS.values())]) == []
 
 
 def test_what_is_loaded_is_seen() -> None:
@@ -338,18 +343,18 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.client.ledger",
         "fedbucket.client.privacy.mechanisms",
         "fedbucket.client.privacy.ou",
-        "fedbucket.tables.cells",
-        "fedbucket.tables.encoding",
-        "fedbucket.tables.reading",
-        "fedbucket.runs.folder",
-        "fedbucket.runs.journal",
-        "fedbucket.report.bucket",
-        "fedbucket.report.lines",
+        "fedbucket.tables.formats.cells",
+        "fedbucket.tables.rows.encoding",
+        "fedbucket.tables.formats.reading",
+        "fedbucket.reports.runs.folder",
+        "fedbucket.reports.runs.journal",
+        "fedbucket.reports.content.bucket",
+        "fedbucket.reports.content.lines",
     ),
     "onnx": (
-        "fedbucket.models.onnx_dates",
-        "fedbucket.models.onnx_export",
-        "fedbucket.models.onnx_graph",
+        "fedbucket.learners.prediction.onnx_dates",
+        "fedbucket.learners.prediction.onnx_export",
+        "fedbucket.learners.prediction.onnx_graph",
         "fedbucket.learners.additive.onnx_scores",
         "fedbucket.learners.neural.onnx_scores",
         "fedbucket.learners.trees.onnx_scores",
@@ -360,47 +365,47 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.aggregator.strategies.masked",
         "fedbucket.aggregator.unmasking",
         "fedbucket.client.masking",
-        "fedbucket.exchange.masking.binding",
-        "fedbucket.exchange.masking.streams",
-        "fedbucket.exchange.signatures",
+        "fedbucket.protocol.masking.binding",
+        "fedbucket.protocol.masking.streams",
+        "fedbucket.protocol.consortium.signatures",
     ),
-    "report": ("fedbucket.report", "fedbucket.runs.export"),
-    "docx": ("fedbucket.report.word", "fedbucket.report.word_figures"),
+    "report": ("fedbucket.reports.content", "fedbucket.reports.runs.export"),
+    "docx": ("fedbucket.reports.render.word", "fedbucket.reports.render.word_figures"),
     "parquet": (
-        "fedbucket.tables.parquet",
-        "fedbucket.tables.arrow",
-        "fedbucket.tables.data_frames",
-        "fedbucket.tables.site_files",
-        "fedbucket.tables.site_split",
+        "fedbucket.tables.formats.parquet",
+        "fedbucket.tables.formats.arrow",
+        "fedbucket.tables.schema.data_frames",
+        "fedbucket.tables.schema.site_files",
+        "fedbucket.tables.schema.site_split",
     ),
     "dask": ("fedbucket.client.dask_cluster", "fedbucket.client.dask_nanny"),
-    "sklearn": ("fedbucket.interactive.estimators", "fedbucket.interactive.scorers"),
+    "sklearn": ("fedbucket.ui.notebook.estimators", "fedbucket.ui.notebook.scorers"),
     "sql": (
-        "fedbucket.extraction.columns",
-        "fedbucket.extraction.database",
-        "fedbucket.extraction.extract",
-        "fedbucket.extraction.privileges",
-        "fedbucket.extraction.session",
-        "fedbucket.extraction.special_values",
-        "fedbucket.extraction.statements",
+        "fedbucket.tables.sql.columns",
+        "fedbucket.tables.sql.database",
+        "fedbucket.tables.sql.extract",
+        "fedbucket.tables.sql.privileges",
+        "fedbucket.tables.sql.session",
+        "fedbucket.tables.sql.special_values",
+        "fedbucket.tables.sql.statements",
     ),
     "excel": (),
     "stats-files": (),
     "client": (
         "fedbucket.client",
         "fedbucket.learners",
-        "fedbucket.audit",
-        "fedbucket.deployment.client_side",
-        "fedbucket.operations.client_loop",
-        "fedbucket.consortium.member_loop",
-        "fedbucket.scaffold.task",
-        "fedbucket.scaffold.image_task",
-        "fedbucket.scaffold.text_task",
+        "fedbucket.studies.audit",
+        "fedbucket.deployment.runtime.client_side",
+        "fedbucket.deployment.self_hosted.client_loop",
+        "fedbucket.studies.members.member_loop",
+        "fedbucket.studies.create.task",
+        "fedbucket.studies.create.image_task",
+        "fedbucket.studies.create.text_task",
     ),
-    "local": ("fedbucket.local", "fedbucket.runs", "fedbucket.models"),
+    "local": ("fedbucket.local", "fedbucket.reports.runs", "fedbucket.learners.prediction"),
     "encoders": ("fedbucket.learners.encoder.network",),
-    "console": ("fedbucket.console",),
-    "emulators": ("fedbucket.emulators",),
+    "console": ("fedbucket.ui.console",),
+    "emulators": ("fedbucket.local.emulators",),
     "lora": (),
     "mlflow": (),
     "pandas": (),
@@ -461,7 +466,7 @@ def test_every_module_starts_with_what_its_own_role_installs() -> None:
         "flower_numpy_task",
         "sklearn_task",
     ):  # not imported here; its user has what it needs
-        del modules[f"fedbucket.scaffold.{copied}"]
+        del modules[f"fedbucket.studies.create.{copied}"]
     wrong = {
         module: sorted(missing)
         for module in modules
@@ -484,7 +489,7 @@ def test_every_library_that_is_imported_later_is_installed_with_some_role() -> N
 
 
 def drawn_tree() -> dict[str, str]:
-    """Child → parent, as drawn in the docstring of exchange/errors.py."""
+    """Child → parent, as drawn in the docstring of protocol/errors.py."""
     path: list[str] = []
     parents = {}
     for line in (errors.__doc__ or "").splitlines():
@@ -512,7 +517,7 @@ def test_every_exception_is_defined_in_the_tree() -> None:
     strays = [
         f"{path.relative_to(ROOT)}:{node.lineno} {node.name}"
         for path in sources()
-        if path.relative_to(ROOT).parts[0] in PACKAGES and path != ROOT / "fedbucket/exchange/errors.py"
+        if path.relative_to(ROOT).parts[0] in PACKAGES and path != ROOT / "fedbucket/protocol/errors.py"
         for node in ast.walk(ast.parse(path.read_bytes()))
         if isinstance(node, ast.ClassDef)
         for base in map(ast.unparse, node.bases)

@@ -30,16 +30,16 @@ from fedbucket.client import attempts, consent
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger import chain
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.commands import main
-from fedbucket.exchange import keys, records
-from fedbucket.exchange.documents import Document, sha256
-from fedbucket.exchange.settings import ClientSettings, FederationSettings, ParentSettings
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.triggers import dispatch, logs
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.sums.plans import warn_of_superseded
-from fedbucket.runs.folder import LocalSettings
+from fedbucket.protocol import keys, records
+from fedbucket.protocol.documents import Document, sha256
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, ParentSettings
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.triggers import dispatch, logs
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.runs.folder import LocalSettings
+from fedbucket.ui.cli import main
 from tests.support.checkout import copy_checkout
 from tests.support.data.tables import table_settings
 from tests.support.patience import PATIENCE

@@ -16,9 +16,9 @@ import pytest
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.update import Learned
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import (
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import (
     AccessDenied,
     AlreadyExists,
     ConsentRefused,
@@ -27,11 +27,11 @@ from fedbucket.exchange.errors import (
     InvalidDocument,
     LedgerError,
 )
-from fedbucket.exchange.records import Ticket
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.records import Ticket
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, Arrays, model_file, update_file
 from tests.support.federations.private import EPSILON, MECHANISMS, PAIR, UPDATE, Private, agreed, gaussian_epsilon, real
 from tests.support.settings import federation_settings

@@ -10,8 +10,8 @@ from fedbucket.aggregator.inspection import Verdict, verify
 from fedbucket.aggregator.read_cache import ReadCache
 from fedbucket.aggregator.unmasking import decide_outcome
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.records import Outcome, Shares
+from fedbucket.protocol import keys
+from fedbucket.protocol.records import Outcome, Shares
 from tests.support.federations.masked import FIVE, MaskedFederation
 from tests.support.federations.unmasking import garbled, opened, outcome, replaced
 

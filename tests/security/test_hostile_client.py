@@ -10,13 +10,13 @@ import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.inspection import status, verify
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AlreadyExists, CohortUnreadable
-from fedbucket.exchange.stores import Store, put
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights import layout
-from fedbucket.operations.retention import list_removable_updates
-from fedbucket.report.bucket import read_bucket
+from fedbucket.deployment.self_hosted.retention import list_removable_updates
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AlreadyExists, CohortUnreadable
+from fedbucket.protocol.stores import Store, put
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.content.bucket import read_bucket
 from tests.support.federations.arithmetic import FIRST, mean, model_file, reference, trained, update_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, EXAMPLES, PRIVATE, federation_settings

@@ -13,13 +13,13 @@ import pytest
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import NotFound, VersionMismatch
-from fedbucket.exchange.records import Outcome, Receipt
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import NotFound, VersionMismatch
+from fedbucket.protocol.records import Outcome, Receipt
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.weights import layout
 from tests.security.regressions.swap import mapped
 from tests.support.federations.arithmetic import model_file
 from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings

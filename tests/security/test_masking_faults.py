@@ -12,13 +12,13 @@ from fedbucket.aggregator.inspection import verify
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.masking import upload
 from fedbucket.client.update import Learned
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import Refused
-from fedbucket.exchange.masking.shamir import PRIME, split
-from fedbucket.exchange.masking.streams import PAIR, add_mask
-from fedbucket.exchange.records import UnmaskAnswer
-from fedbucket.exchange.stores import exists
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import Refused
+from fedbucket.protocol.masking.shamir import PRIME, split
+from fedbucket.protocol.masking.streams import PAIR, add_mask
+from fedbucket.protocol.records import UnmaskAnswer
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST
 from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
 from tests.support.federations.unmasking import opened, outcome, replaced, request

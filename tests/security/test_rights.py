@@ -6,8 +6,8 @@ import pytest
 
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.client.rounds import Client
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AccessDenied
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AccessDenied
 from tests.support.federations.arithmetic import FIRST, reference, trained, update_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, PRIVATE, federation_settings

@@ -5,7 +5,7 @@ import pytest
 
 from fedbucket.aggregator.inspection import status, verify
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.weights import layout
 from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
 from tests.support.settings import PRIVATE
 

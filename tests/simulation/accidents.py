@@ -6,9 +6,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from fedbucket.client.ledger.ledger import ENTRY
-from fedbucket.exchange import keys
-from fedbucket.exchange.weights import layout
-from fedbucket.operations.retention import list_removable_releases, prune_releases
+from fedbucket.deployment.self_hosted.retention import list_removable_releases, prune_releases
+from fedbucket.protocol import keys
+from fedbucket.protocol.weights import layout
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.records import Ticket, Withdrawal
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.records import Ticket, Withdrawal
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import trained, update_file
 
 KINDS = (

@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from math import floor
 
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.stores import ObjectInfo
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.stores import ObjectInfo
+from fedbucket.protocol.stores.memory import MemoryStore
 from tests.simulation.scheduler import Scheduler
 
 

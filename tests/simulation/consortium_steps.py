@@ -1,6 +1,6 @@
 """One randomly chosen step of a simulated consortium."""
 
-from fedbucket.client.studies import relay
+from fedbucket.client.consortium import relay
 from tests.support.settings import CLIENTS
 from tests.support.stores.watched import tolerated
 from tests.support.studies.consortium import TIME_LIMIT

@@ -3,9 +3,9 @@
 import json
 from collections.abc import Iterator
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import (
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import (
     CohortUnreadable,
     ConsentRefused,
     DifferentContent,
@@ -15,8 +15,8 @@ from fedbucket.exchange.errors import (
     TrainingPaused,
     VersionMismatch,
 )
-from fedbucket.exchange.records import Receipt, Ticket
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.records import Receipt, Ticket
+from fedbucket.protocol.weights import layout
 from tests.simulation import unmasking
 from tests.simulation.scheduler import Task, Violation
 from tests.simulation.world import PARENT, TIME_LIMIT, Wake, World

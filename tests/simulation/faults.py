@@ -1,7 +1,7 @@
 """What may happen to a function at each of its calls to a store."""
 
-from fedbucket.exchange.errors import AlreadyExists
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol.errors import AlreadyExists
+from fedbucket.protocol.stores import Store
 from tests.simulation.buckets import Bucket
 from tests.simulation.choices import Choices
 from tests.simulation.scheduler import Scheduler

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 
 from fedbucket.aggregator.faults import excluded
 from fedbucket.aggregator.inspection import status, verify
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.records import Cohort, Finished, Receipt, StoredUpdate, Summary, Ticket
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.records import Cohort, Finished, Receipt, StoredUpdate, Summary, Ticket
+from fedbucket.protocol.weights import layout
 from tests.simulation import pads, releases, unmasking
 from tests.simulation.buckets import Creation
 from tests.simulation.duties import asked, closes, receipts

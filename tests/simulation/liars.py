@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedbucket.client.masking.answer import answer_for
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.masking.numbers import BODY, SEAL_BYTES
-from fedbucket.exchange.records import Shares, UnmaskRequest
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.masking.numbers import BODY, SEAL_BYTES
+from fedbucket.protocol.records import Shares, UnmaskRequest
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights import layout
 
 if TYPE_CHECKING:
     from tests.simulation.masking import Masking

@@ -16,11 +16,11 @@ from fedbucket.client.masking import party as parties
 from fedbucket.client.masking import unmasking
 from fedbucket.client.masking.party import Party
 from fedbucket.client.masking.upload import masked_file
-from fedbucket.exchange.masking.binding import Binding
-from fedbucket.exchange.masking.numbers import SEAL_BYTES, fixed_point_of, largest_sum, weight_of
-from fedbucket.exchange.masking.shamir import RandomBytes
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.masking.binding import Binding
+from fedbucket.protocol.masking.numbers import SEAL_BYTES, fixed_point_of, largest_sum, weight_of
+from fedbucket.protocol.masking.shamir import RandomBytes
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 from tests.simulation.scheduler import Scheduler
 from tests.support.federations.arithmetic import Arrays
 from tests.support.federations.masked import key_of

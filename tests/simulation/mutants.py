@@ -81,7 +81,7 @@ _CLOSE, _LEDGER = "fedbucket.aggregator.cohort:close", "fedbucket.client.ledger.
 _ACCOUNT = "fedbucket.client.ledger.round_account:RoundAccount"
 _RELEASE = "fedbucket.client.release"
 _FALLS_TO = "fedbucket.aggregator.frozen:Frozen.falls_to"
-_VIEW = "fedbucket.exchange.stores.cached:StepView"
+_VIEW = "fedbucket.protocol.stores.cached:StepView"
 _COMMIT = "fedbucket.aggregator.next_model:commit"
 
 _SUMMARY = """\
@@ -95,7 +95,7 @@ _THE_CHARGE = """Charge(previous=chain.last, federation=spending.federation, set
             round=spending.round, mechanism=spending.mechanism, events=events)"""
 
 _UNMASK, _SHARES = "fedbucket.client.masking.unmasking", "fedbucket.aggregator.shares:Unmasking"
-_STREAM = "fedbucket.exchange.masking.streams:add_mask"
+_STREAM = "fedbucket.protocol.masking.streams:add_mask"
 _LATE_CHARGE = """\
 made = masks({**difference, **again}, model, metadata)
         if account is not None:
@@ -129,7 +129,7 @@ _MASKED = (
     _mutant(
         "the mask of a pair reused across rounds",
         (
-            "fedbucket.exchange.masking.binding:Binding.pair_secret",
+            "fedbucket.protocol.masking.binding:Binding.pair_secret",
             "self._derive(",
             "Binding(self.settings_sha256, 0, '00' * 32)._derive(",
         ),
@@ -220,7 +220,7 @@ _STALE = (
 MUTANTS = (
     _mutant(
         "create-only condition dropped",
-        ("fedbucket.exchange.stores.memory:MemoryStore.create", "if check_key(key) in self._objects:", "if False:"),
+        ("fedbucket.protocol.stores.memory:MemoryStore.create", "if check_key(key) in self._objects:", "if False:"),
     ),
     _mutant(
         "aggregate before freezing",
@@ -492,7 +492,7 @@ MUTANTS = (
     ),
     _mutant(
         '"already there" taken for success though the bytes differ',
-        ("fedbucket.exchange.stores:put", "if store.read(key, limit=max(READ_LIMIT, len(data))) != data:", "if False:"),
+        ("fedbucket.protocol.stores:put", "if store.read(key, limit=max(READ_LIMIT, len(data))) != data:", "if False:"),
         ("fedbucket.aggregator.tickets:send_ticket", "!= data:", "!= data and False:"),
     ),
     _mutant(

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from fedbucket.client.ledger.ledger import Ledger, Spending
 from fedbucket.client.privacy.accounting import GaussianRelease
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import AlreadyExists, BudgetExceeded
-from fedbucket.exchange.records import Outcome, Receipt
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import AlreadyExists, BudgetExceeded
+from fedbucket.protocol.records import Outcome, Receipt
+from fedbucket.protocol.weights import layout
 from tests.simulation import answers
 from tests.simulation.accidents import Accidents
 from tests.simulation.liars import DEALERS, SPOILED, Liars, dealt

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.masking.numbers import fixed_point_of
-from fedbucket.exchange.masking.streams import OWN, PAIR, add_mask
-from fedbucket.exchange.records import Cohort
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.masking.numbers import fixed_point_of
+from fedbucket.protocol.masking.streams import OWN, PAIR, add_mask
+from fedbucket.protocol.records import Cohort
+from fedbucket.protocol.weights import layout
 from tests.simulation.scheduler import Violation
 from tests.simulation.unmasking import outcome
 from tests.simulation.world import World

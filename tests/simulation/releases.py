@@ -8,9 +8,9 @@ import numpy as np
 from fedbucket.client.ledger.chain import Chain, Charge, Released
 from fedbucket.client.ledger.ledger import ENTRY, Ledger, events_of
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import FedbucketError
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.weights import layout
 from tests.simulation.buckets import Creation
 from tests.simulation.duties import marks_of_training
 from tests.simulation.price import epsilon_of

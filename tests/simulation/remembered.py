@@ -8,11 +8,12 @@ from unittest.mock import patch
 
 from fedbucket.client.privacy import accounting
 from fedbucket.client.privacy.mechanisms import ornstein_uhlenbeck
-from fedbucket.exchange import keys, noise, strict_json
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.stores import memory
-from fedbucket.exchange.stores.protocol import check_key, is_key
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys, strict_json
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.privacy import noise
+from fedbucket.protocol.stores import memory
+from fedbucket.protocol.stores.protocol import check_key, is_key
+from fedbucket.protocol.weights import layout
 
 _parse_document = Document.from_bytes.__func__
 _PURE: tuple[tuple[Any, str], ...] = (

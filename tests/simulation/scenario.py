@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange.settings import Budget, ClientSettings, FederationSettings
+from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings
 from tests.simulation.choices import Choices
 from tests.simulation.price import epsilon_of
 from tests.support.federations.masked import masked_settings

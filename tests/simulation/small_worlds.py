@@ -16,10 +16,10 @@ from typing import Any
 import numpy as np
 from greenlet import getcurrent, greenlet
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import FedbucketError
-from fedbucket.exchange.stores import READ_LIMIT, ObjectInfo, Store, Writer, exists
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.stores import READ_LIMIT, ObjectInfo, Store, Writer, exists
+from fedbucket.protocol.triggers.events import ObjectCreated
 from tests.support.federations.arithmetic import reference
 from tests.support.federations.federation import Federation
 from tests.support.settings import DEADLINE, PRIVATE, federation_settings

@@ -14,22 +14,22 @@ import pytest
 from fedbucket.aggregator import inspection
 from fedbucket.aggregator.rounds import request_stop
 from fedbucket.aggregator.studies import propose
+from fedbucket.client.consortium import relay
+from fedbucket.client.consortium.approvals import find_approval
+from fedbucket.client.consortium.budgets import estimate_cost, free_reservations
+from fedbucket.client.consortium.deciding import record_withdrawal
 from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon
-from fedbucket.client.studies import relay
-from fedbucket.client.studies.approvals import find_approval
-from fedbucket.client.studies.budgets import estimate_cost, free_reservations
-from fedbucket.client.studies.deciding import record_withdrawal
 from fedbucket.client.update import Learned
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import ConsentRefused
-from fedbucket.exchange.settings import Budget
-from fedbucket.exchange.stores import exists
-from fedbucket.exchange.sums import SUM
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.sums.plans import learner_of
-from fedbucket.operations.start import first_table_model
-from fedbucket.tables.columns import Split
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.settings import Budget
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.sums import SUM
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.propose.start import first_table_model
+from fedbucket.tables.rows.columns import Split
 from tests.simulation.consortium_steps import step
 from tests.simulation.mutants import Edit, Mutant
 from tests.support.data.tables import PRIVACY, columns_of, schema
@@ -198,7 +198,7 @@ def test_two_studies_on_a_tight_budget_end_soundly_under_crashes():
     }
 
 
-STUDIES = "fedbucket.client.studies"
+STUDIES = "fedbucket.client.consortium"
 MUTANTS = {
     "a partial approval runs on": (
         "beyond the approval",

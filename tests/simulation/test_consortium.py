@@ -11,10 +11,10 @@ import pytest
 
 from fedbucket.aggregator import inspection
 from fedbucket.aggregator.rounds import request_stop
-from fedbucket.client.studies.deciding import record_withdrawal
-from fedbucket.exchange import keys
-from fedbucket.exchange.public import newest_model
-from fedbucket.exchange.stores import exists
+from fedbucket.client.consortium.deciding import record_withdrawal
+from fedbucket.protocol import keys
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.stores import exists
 from tests.simulation.consortium_steps import step
 from tests.simulation.mutants import Edit, Mutant
 from tests.support.settings import CLIENTS
@@ -84,7 +84,7 @@ def test_a_study_ends_soundly_under_crashes(accident):
 MUTANTS = {
     "absence": Edit("fedbucket.aggregator.cohort:close", "age >= settings.longest_wait", "age >= 2 * deadline"),
     "stop": Edit("fedbucket.client.round_status:is_round_open", ", str(keys.Stop(settings.name))", ""),
-    "withdrawal": Edit("fedbucket.client.studies.approvals:departure_reason", 'return "withdrawn"', "pass"),
+    "withdrawal": Edit("fedbucket.client.consortium.approvals:departure_reason", 'return "withdrawn"', "pass"),
 }
 
 

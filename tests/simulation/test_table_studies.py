@@ -8,8 +8,8 @@ import pytest
 from fedbucket.aggregator.inspection import verify
 from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
 from tests.support.data.tables import TableFederation, table_settings
 from tests.support.federations.sum_rounds import NO_PRIVACY, charges_of
 from tests.support.stores.buckets import contents

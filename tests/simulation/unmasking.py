@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 from fedbucket.aggregator.faults import excluded
 from fedbucket.client.ledger.chain import Charge, UnmaskedCohort
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.records import Cohort, Outcome, StoredUpdate, UnmaskAnswer
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.records import Cohort, Outcome, StoredUpdate, UnmaskAnswer
+from fedbucket.protocol.weights import layout
 from tests.simulation.scheduler import Task, Violation
 from tests.support.settings import DEADLINE
 

@@ -18,10 +18,10 @@ from fedbucket.client.checkpoints import Checkpoint, Checkpointer, pace_of_funct
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.rounds import Client
 from fedbucket.client.update import Learned
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights import layout
 from tests.simulation.buckets import Bucket
 from tests.simulation.choices import Choices
 from tests.simulation.faults import Faults

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from random import Random
 from typing import Any
 
-from fedbucket.emulators.stores.processes import Created
+from fedbucket.local.emulators.stores.processes import Created
 from tests.support.stores.faulty import CUT, DELAYED, LOST, REFUSED, Fault, Faulty
 
 _FAULTS = (REFUSED, LOST, CUT, DELAYED, 503)

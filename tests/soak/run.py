@@ -13,18 +13,18 @@ from threading import Event
 from typing import Any
 
 from fedbucket.aggregator import rounds
-from fedbucket.emulators.placement import Cloud
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import StoreUnavailable
-from fedbucket.exchange.public import newest_model
-from fedbucket.exchange.stores import Store, exists, open_store
 from fedbucket.local.delivery import Queue
+from fedbucket.local.emulators.placement import Cloud
 from fedbucket.local.federation import LocalFederation
 from fedbucket.local.pool import Pool
 from fedbucket.local.progress import Progress
-from fedbucket.runs.folder import FederationFolder, RunFolder, read_folder
-from fedbucket.runs.lock import lock_run
-from fedbucket.scaffold import new_federation
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import StoreUnavailable
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.stores import Store, exists, open_store
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder, read_folder
+from fedbucket.reports.runs.lock import lock_run
+from fedbucket.studies.create import new_federation
 from tests.soak.disturbances import Disturbance, kills, troubles
 from tests.soak.world import OwnDisk, World, small_disk, world
 

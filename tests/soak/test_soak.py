@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import emulation
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores.memory import MemoryStore
 from tests.soak.disturbances import Victims, kills, troubles
 from tests.soak.run import NAME, disturbed, models_in, undisturbed, what_is_wrong
 from tests.support.stores.buckets import Clock

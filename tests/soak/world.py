@@ -16,12 +16,12 @@ from typing import Any
 import pytest
 
 from emulation import Emulator, Router, azure_emulator, gcs_emulator, s3_emulator
-from fedbucket.emulators.functions import Functions
-from fedbucket.emulators.hosts.process import Process
-from fedbucket.emulators.placement import Placement
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange.settings import ClientSettings, FederationSettings, ParentSettings
-from fedbucket.exchange.stores import open_store
+from fedbucket.local.emulators.functions import Functions
+from fedbucket.local.emulators.hosts.process import Process
+from fedbucket.local.emulators.placement import Placement
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, ParentSettings
+from fedbucket.protocol.stores import open_store
 from tests.soak.disturbances import Disturbance, Victims
 from tests.soak.network import Line, lossy
 from tests.support.stores.faulty import serving

@@ -5,7 +5,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 _ANYWHERE = shutil.ignore_patterns(".git", ".venv", ".*cache", ".hypothesis", ".terraform", "__pycache__", "*.egg-info")
-_AT_THE_TOP = {"build", "dist", "runs"}  # fedbucket/runs is source
+_AT_THE_TOP = {"build", "dist", "runs"}  # fedbucket/reports/runs is source
 
 
 def copy_checkout(target: Path) -> Path:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fedbucket.exchange.settings import Agreement, Budget, ClientSettings, FederationSettings, NoPrivacy, validate
+from fedbucket.protocol.settings import Agreement, Budget, ClientSettings, FederationSettings, NoPrivacy, validate
 
 EXAMPLES = {"alder": 100, "birch": 50, "cedar": 7}  # no two weights alike: a mean that mixes them up is another one
 CLIENTS = tuple(EXAMPLES)

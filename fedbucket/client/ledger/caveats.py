@@ -6,10 +6,10 @@ from fedbucket.client.ledger.holdout_rules import compute_true_bound
 from fedbucket.client.ledger.open_metrics import describe_open_metrics, select_open_metrics, shares_open_metrics
 from fedbucket.client.ledger.releases import list_newest_headers
 from fedbucket.client.ledger.without_dp import describe_without_dp, select_without_dp
-from fedbucket.exchange import keys
-from fedbucket.exchange.promise import can_cost_both_totals
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.stores import Store, exists
+from fedbucket.protocol import keys
+from fedbucket.protocol.privacy.promise import can_cost_both_totals
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.stores import Store, exists
 
 
 def describe_caveats(state: Store, snapshot: Snapshot, chain: Chain, delta: float) -> list[str]:

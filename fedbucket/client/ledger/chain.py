@@ -16,9 +16,9 @@ from pydantic import Field
 
 from fedbucket.client.ledger.totals import NO_COST, FederationCost
 from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps
-from fedbucket.exchange.documents import Document, sha256
-from fedbucket.exchange.errors import InvalidDocument
-from fedbucket.exchange.settings import AccountName, Count, FederationName, Positive, Sha256
+from fedbucket.protocol.documents import Document, sha256
+from fedbucket.protocol.errors import InvalidDocument
+from fedbucket.protocol.settings import AccountName, Count, FederationName, Positive, Sha256
 
 RESTORED = "restored"
 """The `mechanism` of a charge that replaces one that was lost with a backup. Its round is never released again."""

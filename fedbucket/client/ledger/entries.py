@@ -5,11 +5,11 @@ from threading import Lock
 from typing import NamedTuple
 
 from fedbucket.client.ledger.chain import Chain
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import NotFound
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.versions import Listing, list_versions
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import NotFound
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.versions import Listing, list_versions
 
 _PARALLEL_FROM = 32  # read in parallel from this many entries: 500 sequential reads take half a minute
 _READERS = 8

@@ -9,8 +9,8 @@ from fedbucket.client.ledger.ledger import charge_for, events_of, refuse_other_u
 from fedbucket.client.ledger.round_account import spending_of
 from fedbucket.client.privacy.accounting import PrivacyEvent, epsilon, epsilon_without_masks
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange.promise import can_cost_both_totals
-from fedbucket.exchange.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.privacy.promise import can_cost_both_totals
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
 
 
 def forecast(

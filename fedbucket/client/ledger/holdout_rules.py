@@ -11,13 +11,13 @@ from typing import NamedTuple
 
 from fedbucket.client.ledger.chain import Chain
 from fedbucket.client.ledger.totals import compose_costs
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.errors import AlreadyExists
-from fedbucket.exchange.promise import can_cost_both_totals
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import FederationName, FederationSettings, Sha256
-from fedbucket.exchange.stores import Store, exists
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.errors import AlreadyExists
+from fedbucket.protocol.privacy.promise import can_cost_both_totals
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import FederationName, FederationSettings, Sha256
+from fedbucket.protocol.stores import Store, exists
 
 
 class DisjointSets(Document):

@@ -32,10 +32,10 @@ from fedbucket.client.ledger.rules import (
     refuse_other_unit,
 )
 from fedbucket.client.ledger.shared_noise import apply_shared_noise, note_shared_noise
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AlreadyExists, InvalidDocument, LedgerError, SecondCohort
-from fedbucket.exchange.settings import Budget
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AlreadyExists, InvalidDocument, LedgerError, SecondCohort
+from fedbucket.protocol.settings import Budget
+from fedbucket.protocol.stores import Store
 
 __all__ = ["ENTRY", "Ledger", "Spending", "charge_for", "charged", "events_of", "read_chains", "refuse_other_unit"]
 

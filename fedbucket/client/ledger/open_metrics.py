@@ -5,10 +5,10 @@ from collections.abc import Iterable, Sequence
 from fedbucket.client.ledger.chain import Chain
 from fedbucket.client.ledger.entries import Entries, ReleaseHeader
 from fedbucket.client.ledger.releases import list_newest_headers
-from fedbucket.exchange import keys
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store, exists
+from fedbucket.protocol import keys
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store, exists
 
 
 def list_open_metrics(state: Store, chain: Chain) -> list[str]:

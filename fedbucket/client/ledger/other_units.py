@@ -3,10 +3,10 @@
 from fedbucket.client.ledger.holdout_rules import find_true_bound
 from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.privacy.accounting import epsilon
-from fedbucket.exchange import keys
-from fedbucket.exchange.guarantee import in_words
-from fedbucket.exchange.settings import Budget
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol import keys
+from fedbucket.protocol.privacy.guarantee import in_words
+from fedbucket.protocol.settings import Budget
+from fedbucket.protocol.stores import Store
 
 
 def describe_other_unit_spending(state: Store, budget: Budget) -> list[str]:

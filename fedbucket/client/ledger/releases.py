@@ -15,15 +15,15 @@ from typing import NamedTuple
 from fedbucket.client.ledger.chain import RESTORED
 from fedbucket.client.ledger.entries import Entries, ReleaseHeader, Snapshot
 from fedbucket.client.ledger.ledger import ENTRY, Ledger, list_chains
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import InvalidTensorFile, LedgerError
-from fedbucket.exchange.recent import list_ten_rounds
-from fedbucket.exchange.stores import Store, exists
-from fedbucket.exchange.stores.together import request_together
-from fedbucket.exchange.stores.versions import Listing, list_versions
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import WeightFile, open_weights
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import InvalidTensorFile, LedgerError
+from fedbucket.protocol.recent import list_ten_rounds
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.protocol.stores.together import request_together
+from fedbucket.protocol.stores.versions import Listing, list_versions
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import WeightFile, open_weights
 
 
 class Witness(NamedTuple):

@@ -22,10 +22,10 @@ from fedbucket.client.privacy.accounting import epsilon
 from fedbucket.client.privacy.mechanisms import Mechanism
 from fedbucket.client.privacy.noise import Source
 from fedbucket.client.table_choice import list_same_persons
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import BudgetExceeded, LedgerError
-from fedbucket.exchange.settings import Budget, ClientSettings, FederationSettings
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import BudgetExceeded, LedgerError
+from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings
+from fedbucket.protocol.stores import Store
 
 
 @dataclass(frozen=True)

@@ -15,10 +15,10 @@ from fedbucket.client.privacy.accounting import (
     epsilon,
     epsilon_without_masks,
 )
-from fedbucket.exchange.errors import BudgetExceeded, LedgerError
-from fedbucket.exchange.guarantee import if_masks_fail
-from fedbucket.exchange.settings import Budget, Guarantee
-from fedbucket.tables.normalising import name_key
+from fedbucket.protocol.errors import BudgetExceeded, LedgerError
+from fedbucket.protocol.privacy.guarantee import if_masks_fail
+from fedbucket.protocol.settings import Budget, Guarantee
+from fedbucket.tables.formats.normalising import name_key
 
 _MULTIPLIER_TOLERANCE = 1e-11  # relative tolerance when two noise multipliers are compared
 

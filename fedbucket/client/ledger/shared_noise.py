@@ -10,11 +10,11 @@ from fedbucket.client.ledger.chain import Chain, Charge, ReservedRounds, Sampled
 from fedbucket.client.ledger.charges import Spending
 from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.privacy.accounting import SampledSteps
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.errors import InvalidDocument
-from fedbucket.exchange.settings import Count, FederationName, Sha256
-from fedbucket.exchange.stores import Store, put
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.errors import InvalidDocument
+from fedbucket.protocol.settings import Count, FederationName, Sha256
+from fedbucket.protocol.stores import Store, put
 
 _MECHANISM = "ornstein-uhlenbeck"  # DP-SGD samples too, but never shares its noise
 

@@ -7,8 +7,8 @@ its share, and the budget is spent when the shares reach 1. Steps of DP-SGD have
 from collections.abc import Sequence
 
 from fedbucket.client.privacy.accounting import GaussianRelease, PrivacyEvent, compose
-from fedbucket.exchange.guarantee import gaussian_mu
-from fedbucket.exchange.settings import Budget
+from fedbucket.protocol.privacy.guarantee import gaussian_mu
+from fedbucket.protocol.settings import Budget
 
 _DECIMALS = 7  # noise is calibrated with a margin of 1e-9, which must not show as a remainder
 

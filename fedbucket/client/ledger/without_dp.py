@@ -9,11 +9,11 @@ from contextlib import suppress
 
 from fedbucket.client.ledger.entries import Entries, ReleaseHeader
 from fedbucket.client.ledger.releases import list_newest_headers
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import Document, find
-from fedbucket.exchange.errors import AlreadyExists
-from fedbucket.exchange.settings import FederationName, FederationSettings, Sha256
-from fedbucket.exchange.stores import Store, exists
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document, find
+from fedbucket.protocol.errors import AlreadyExists
+from fedbucket.protocol.settings import FederationName, FederationSettings, Sha256
+from fedbucket.protocol.stores import Store, exists
 
 
 class WithoutDp(Document):

@@ -7,10 +7,10 @@ own mask of an absent client, whose update may still arrive, nor the mask of a p
 from collections.abc import Sequence
 
 from fedbucket.client.masking.party import Party
-from fedbucket.exchange.errors import ConsentRefused
-from fedbucket.exchange.masking.cohorts import absent, cohort_sha256
-from fedbucket.exchange.masking.numbers import SHARE_BYTES
-from fedbucket.exchange.records import Dealt, Shares, UnmaskAnswer, UnmaskRequest
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.masking.cohorts import absent, cohort_sha256
+from fedbucket.protocol.masking.numbers import SHARE_BYTES
+from fedbucket.protocol.records import Dealt, Shares, UnmaskAnswer, UnmaskRequest
 
 
 def answer_for(party: Party, request: UnmaskRequest) -> UnmaskAnswer:

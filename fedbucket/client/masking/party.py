@@ -9,9 +9,9 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.hpke import AEAD, KDF, KEM, Suite
 
 from fedbucket.client.masking.private_key import public_key, public_line
-from fedbucket.exchange.errors import ConsentRefused
-from fedbucket.exchange.masking.binding import Binding
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.masking.binding import Binding
+from fedbucket.protocol.settings import FederationSettings
 
 _SEAL = Suite(KEM.X25519, KDF.HKDF_SHA256, AEAD.AES_256_GCM)  # RFC 9180, base mode
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import Agreement
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import Agreement
 
 _LINE = re.compile(r"x25519-private:([0-9a-f]{64})\s*", re.ASCII)
 _VARIABLE = "env:"

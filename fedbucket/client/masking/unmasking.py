@@ -11,15 +11,15 @@ from fedbucket.client.masking.answer import answer_for, check_cohort
 from fedbucket.client.masking.party import Party
 from fedbucket.client.masking.upload import masked_file
 from fedbucket.client.update import Masks
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import Document, sha256
-from fedbucket.exchange.errors import AlreadyExists, LedgerError, SecondCohort
-from fedbucket.exchange.masking.binding import Binding
-from fedbucket.exchange.masking.numbers import BODY
-from fedbucket.exchange.records import UnmaskRequest
-from fedbucket.exchange.settings import Agreement, FederationSettings, Sha256
-from fedbucket.exchange.stores import Store, exists
-from fedbucket.exchange.weights.file import open_weights
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document, sha256
+from fedbucket.protocol.errors import AlreadyExists, LedgerError, SecondCohort
+from fedbucket.protocol.masking.binding import Binding
+from fedbucket.protocol.masking.numbers import BODY
+from fedbucket.protocol.records import UnmaskRequest
+from fedbucket.protocol.settings import Agreement, FederationSettings, Sha256
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.protocol.weights.file import open_weights
 
 
 class Unmasked(Document):

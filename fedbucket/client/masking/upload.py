@@ -7,9 +7,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.client.masking.party import Party
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.kinds import planned_round
-from fedbucket.exchange.masking.numbers import (
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.kinds import planned_round
+from fedbucket.protocol.masking.numbers import (
     BODY,
     SECRET_BYTES,
     SHARE_BYTES,
@@ -19,11 +19,11 @@ from fedbucket.exchange.masking.numbers import (
     threshold,
     weight_of,
 )
-from fedbucket.exchange.masking.shamir import RandomBytes, split
-from fedbucket.exchange.masking.streams import OWN, PAIR, Words, add_mask
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.sums import SUM
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.masking.shamir import RandomBytes, split
+from fedbucket.protocol.masking.streams import OWN, PAIR, Words, add_mask
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.sums import SUM
+from fedbucket.protocol.weights import layout
 
 _BLOCK = 2**16  # elements: 512 KiB of float64, which stay in a core's second-level cache
 

@@ -1,0 +1,1 @@
+"""Differential privacy at the client: clipping, the Ornstein-Uhlenbeck noise, and accounting."""

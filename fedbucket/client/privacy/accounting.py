@@ -9,14 +9,14 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from fedbucket.exchange.checks import count, inside_unit_interval, positive, probability
-from fedbucket.exchange.guarantee import gaussian_epsilon
-from fedbucket.exchange.sampled_loss import OVERFLOW as OVERFLOW
-from fedbucket.exchange.sampled_loss import SAFETY_FACTOR as SAFETY_FACTOR
-from fedbucket.exchange.sampled_loss import calibrate_multiplier as calibrate_multiplier
-from fedbucket.exchange.sampled_loss import calibrate_sampled as calibrate_sampled
-from fedbucket.exchange.sampled_loss import choose_coarse_interval, pld_epsilon
-from fedbucket.exchange.sampled_loss import share_accountant_cache as share_accountant_cache
+from fedbucket.protocol.privacy.checks import count, inside_unit_interval, positive, probability
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon
+from fedbucket.protocol.privacy.sampled_loss import OVERFLOW as OVERFLOW
+from fedbucket.protocol.privacy.sampled_loss import SAFETY_FACTOR as SAFETY_FACTOR
+from fedbucket.protocol.privacy.sampled_loss import calibrate_multiplier as calibrate_multiplier
+from fedbucket.protocol.privacy.sampled_loss import calibrate_sampled as calibrate_sampled
+from fedbucket.protocol.privacy.sampled_loss import choose_coarse_interval, pld_epsilon
+from fedbucket.protocol.privacy.sampled_loss import share_accountant_cache as share_accountant_cache
 
 _LARGEST_MU = 10.0  # the largest μ in a PLD, whose size grows as μ²; it means ε near 90, which protects nobody
 

@@ -19,8 +19,8 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.stats import beta, norm
 
-from fedbucket.exchange.checks import count, inside_unit_interval
-from fedbucket.exchange.guarantee import gaussian_epsilon
+from fedbucket.protocol.privacy.checks import count, inside_unit_interval
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon
 
 _CHOOSING_TAIL = 1e-8  # far more conservative than the final test, so that one lucky score cannot pick the threshold
 

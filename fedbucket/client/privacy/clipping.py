@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.checks import positive
+from fedbucket.protocol.privacy.checks import positive
 
 # Rounding in the norm, the quotient and the product adds up to less than 2⁻⁴⁵ of the norm (NumPy sums pairwise). Aiming
 # slightly lower makes "at most the clip norm" hold for the actual float64 values.

@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.client.privacy.noise import Source
-from fedbucket.exchange.checks import count, positive
+from fedbucket.protocol.privacy.checks import count, positive
 
 _BITS = 30  # g√d stays far below the noise up to 10⁹ parameters; with 10 bits it is twice the noise at 10⁶
 _BLOCK = 1 << 14  # 128 KiB of float64: a block and its temporaries stay in the L2 cache

@@ -11,12 +11,12 @@ from numpy.typing import NDArray
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.step_noise import find_step_noise
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.guarantee import if_masks_fail
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.privacy.guarantee import if_masks_fail
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 
 # The smallest √R·signal/noise at which a model was seen to learn. With ten clients of handwritten digits and unit
 # client, the accuracy is 0.11 (chance) at a ratio of 0.10, and 0.26 at 0.30 (benchmarks.privacy_price).

@@ -19,7 +19,7 @@ import math
 from dataclasses import dataclass
 from typing import Literal
 
-from fedbucket.exchange.checks import count, non_negative, one_of, positive
+from fedbucket.protocol.privacy.checks import count, non_negative, one_of, positive
 
 Debias = Literal["exact", "none", "optimal"]
 

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from fedbucket.client.privacy.accounting import OVERFLOW
 from fedbucket.client.privacy.noise import Source
-from fedbucket.exchange.checks import count, probability
+from fedbucket.protocol.privacy.checks import count, probability
 
 HOLE = -1
 LANES = 16  # rows that kernels take together; a whole number of them leaves no rest, which may be summed otherwise

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
-from fedbucket.exchange.notices import Notice, list_warning_texts
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.notices import Notice, list_warning_texts
+from fedbucket.protocol.settings import FederationSettings
 
 # Rules of thumb. Above them a model can still be poor, because the mean gradient is shorter than its bound.
 _MIN_SIGNAL_TO_NOISE = 0.5

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.sums import FIT
 from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.sums.learner import Study, Total
-from fedbucket.tables.columns import Columns, Split
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.sums import FIT
+from fedbucket.tables.rows.columns import Columns, Split
 
 _MOST_ROUNDS = 60
 _SETTLED = 1e-5  # loss per row that the last step promised

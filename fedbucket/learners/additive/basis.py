@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category, Table
 from fedbucket.learners.additive.nodes import KNOTS, Term, terms_of
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.rows.encoding import Floats
 
 _SPREAD = 0.65  # weight of the distance between knots beside the rows between them, in a rank
 _SIGNIFICANT = 3.0  # standard deviations from which rows are believed to be at a node that the schema does not expect

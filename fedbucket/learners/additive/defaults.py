@@ -6,10 +6,10 @@ The constants were chosen on the public tables of the quality benchmark, on subs
 import math
 from dataclasses import dataclass, replace
 
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import Category, Table
-from fedbucket.exchange.settings.pairs import MANY_ROWS
 from fedbucket.learners.sums.learner import Study
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.settings.tables.pairs import MANY_ROWS
 
 MAX_FEATURES = 2048  # a curvature matrix of this size is an update of 17 MB
 

@@ -4,11 +4,11 @@ from collections.abc import Collection
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category
 from fedbucket.learners.additive.model import AdditiveModel, Pair
 from fedbucket.learners.additive.nodes import KNOTS, Term
-from fedbucket.models.column_effects import Effect, PairEffect
-from fedbucket.tables.encoding import Floats
+from fedbucket.learners.prediction.column_effects import Effect, PairEffect
+from fedbucket.protocol.settings import Category
+from fedbucket.tables.rows.encoding import Floats
 
 _QUANTILES, _LEVELS = 10, 16  # the most points of a number and of a category in a pair's heat map
 _TAIL = 0.01  # of the rows, left out at each end of a curve

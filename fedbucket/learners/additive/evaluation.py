@@ -1,17 +1,17 @@
 """The additive model's quality on held-out rows, read from the sums of its evaluation rounds."""
 
-from fedbucket.exchange.notices import Notice, list_warning_texts
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.settings.models import NEWEST_SOLVER
-from fedbucket.learners.additive.amount_evaluation import warn_of_total
+from fedbucket.learners.additive.amounts.amount_evaluation import warn_of_total
 from fedbucket.learners.additive.methods import read_figures
 from fedbucket.learners.additive.multiclass_newton import find_loss_increase
 from fedbucket.learners.additive.newton import CONVERGED
 from fedbucket.learners.additive.reliability import warn_of_distortion
 from fedbucket.learners.evaluation.figures import TOO_FEW, CalibrationBin, Evaluation
 from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT
+from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.sums.learner import State
-from fedbucket.results.intervals import Estimate
+from fedbucket.protocol.notices import Notice, list_warning_texts
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.tables.models import NEWEST_SOLVER
 
 __all__ = ["CalibrationBin", "Estimate", "Evaluation", "list_notices", "list_warnings", "read_evaluation"]
 

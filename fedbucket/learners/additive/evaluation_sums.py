@@ -1,13 +1,13 @@
 """The last two rounds: the model's predictions for held-out rows, summed by `learners.evaluation`."""
 
-from fedbucket.exchange.settings import Table
 from fedbucket.learners.additive.fit_sums import standardize
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.error_sums import ErrorSums
 from fedbucket.learners.evaluation.risk_sums import RiskSums
 from fedbucket.learners.sums.learner import State, Total
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 
 class EvaluationSums:

@@ -8,12 +8,12 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category
+from fedbucket.learners.additive.amounts.magnitudes import Amounts
 from fedbucket.learners.additive.fit_sums import LARGEST_RESIDUAL, FitLayout
-from fedbucket.learners.additive.magnitudes import Amounts
 from fedbucket.learners.additive.newton import Newton
 from fedbucket.learners.sums.learner import State, Total
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category
+from fedbucket.tables.rows.encoding import Floats
 
 _POOLING = 1.0  # degrees of freedom that each group of weights borrows from the other groups of its kind
 _PENALTIES = (1e-3, 1e5)

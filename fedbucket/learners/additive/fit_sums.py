@@ -11,15 +11,15 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.settings import Table
+from fedbucket.learners.additive.amounts.magnitudes import Amounts
 from fedbucket.learners.additive.basis import Block
-from fedbucket.learners.additive.magnitudes import Amounts
 from fedbucket.learners.additive.model import class_probabilities
 from fedbucket.learners.additive.nodes import Position
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.link import measure_tweedie_loss, read_offsets
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 LARGEST_RESIDUAL = 100.0  # in standard deviations of the target: also without privacy, so that masked sums cannot wrap
 _LARGEST_FEATURE, _LARGEST_WEIGHT = 100.0, 1e6  # that a client accepts from the parent

@@ -5,9 +5,6 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.sums import State
 from fedbucket.learners.additive.baseline import fit_without_noise
 from fedbucket.learners.additive.defaults import refuse_too_wide
 from fedbucket.learners.additive.learner import AdditiveLearner
@@ -16,13 +13,16 @@ from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.reliability import warn_of_noise
 from fedbucket.learners.additive.table_model import load_additive
 from fedbucket.learners.kind import Description
+from fedbucket.learners.prediction.table_model import Predictor, TableModel
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.privacy import EXACT_SITE_DISCLOSURE, NOISED_SITE_DISCLOSURE
 from fedbucket.learners.stacking.stack import WEIGHTS, load_stack
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import Study, study_of
-from fedbucket.models.table_model import Predictor, TableModel
-from fedbucket.results.names import Names
-from fedbucket.results.privacy import EXACT_SITE_DISCLOSURE, NOISED_SITE_DISCLOSURE
-from fedbucket.tables.columns import Columns
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.columns import Columns
 
 if TYPE_CHECKING:
     from fedbucket.learners.sums.site import SumSite

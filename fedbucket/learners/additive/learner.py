@@ -11,30 +11,30 @@ from typing import Protocol
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category
-from fedbucket.exchange.sums import FIT, PAIRS, SumRound
-from fedbucket.learners.additive.amount_evaluation import AmountEvaluationSums
-from fedbucket.learners.additive.amount_rounds import LEVEL, AmountRounds
+from fedbucket.learners.additive.amounts.amount_evaluation import AmountEvaluationSums
+from fedbucket.learners.additive.amounts.amount_rounds import LEVEL, AmountRounds
+from fedbucket.learners.additive.amounts.magnitudes import MAGNITUDES, count_magnitudes
 from fedbucket.learners.additive.basis import blocks_of
 from fedbucket.learners.additive.defaults import choose_waves, divide_budget, refuse_too_wide
 from fedbucket.learners.additive.evaluation_sums import EvaluationSums
 from fedbucket.learners.additive.exact_newton import ExactNewton
 from fedbucket.learners.additive.fit_sums import Design, fit_sum
-from fedbucket.learners.additive.magnitudes import MAGNITUDES, count_magnitudes
 from fedbucket.learners.additive.marginals import Marginals
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.multiclass_newton import MulticlassNewton
 from fedbucket.learners.additive.newton import Newton
 from fedbucket.learners.additive.nodes import terms_of
 from fedbucket.learners.additive.noisy_newton import NoisyNewton
-from fedbucket.learners.additive.pair_fit import SCREENING, PairFit
+from fedbucket.learners.additive.pairs.pair_fit import SCREENING, PairFit
 from fedbucket.learners.additive.site_effects import SiteEffects
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
 from fedbucket.learners.sums.link import without_negative_amounts
 from fedbucket.learners.sums.ranges import RangeFinder
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category
+from fedbucket.protocol.sums import FIT, PAIRS, SumRound
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 
 class EvaluationRounds(Protocol):

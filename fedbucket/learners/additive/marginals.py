@@ -2,13 +2,13 @@
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category
 from fedbucket.learners.additive.nodes import KNOTS, Term
 from fedbucket.learners.sums.distribution import Distribution, denoise_counts, occupied_span
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.ranges import TARGET_WEIGHT, pad
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 _TAIL = 0.001  # of the rows, left out at each end of a learned range
 _SIGNIFICANT = 3.0  # standard deviations of noise: fewer rows are left out, too

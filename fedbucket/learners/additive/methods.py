@@ -2,8 +2,7 @@
 
 import math
 
-from fedbucket.exchange.settings import Table
-from fedbucket.learners.additive.amount_evaluation import PART_WEIGHT, read_amount_figures
+from fedbucket.learners.additive.amounts.amount_evaluation import PART_WEIGHT, read_amount_figures
 from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.nodes import count_outputs
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
@@ -13,6 +12,7 @@ from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import read_risk_counts
 from fedbucket.learners.sums.learner import State, Study
 from fedbucket.learners.superseded.first_evaluation_sums import MOMENTS, FirstEvaluationSums, read_first_evaluation
+from fedbucket.protocol.settings import Table
 
 
 def choose_learner(study: Study) -> AdditiveLearner:

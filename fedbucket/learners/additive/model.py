@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.exchange.settings import Table
 from fedbucket.learners.additive.nodes import Term, interpolate_table, terms_of
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.link import predict_values
 from fedbucket.learners.sums.softmax import class_probabilities as class_probabilities
-from fedbucket.tables.columns import Parsed
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Parsed
+from fedbucket.tables.rows.encoding import Floats
 
 SITE_TENSOR = "model.site."  # and a client's id. Shape (2 + outputs,): its rows, a standard error, and its effect
 PAIR_TENSORS = ("model.pair_columns", "model.pair_basis", "model.pair_weights")

@@ -10,7 +10,7 @@ import numpy as np
 from fedbucket.learners.additive.fit_sums import LARGEST_LOG_LOSS, FitLayout
 from fedbucket.learners.additive.noisy_newton import PLAIN_STEPS, NoisyNewton
 from fedbucket.learners.sums.learner import State, Total
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 _LOSSES = "fit.losses"  # shape (rounds, 2): the mean log loss, and the deviation of its noise; zeros if not measured
 _LOSS_SHARE = 0.02  # of the fit's budget

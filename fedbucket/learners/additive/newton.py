@@ -9,7 +9,7 @@ from fedbucket.learners.additive.basis import Block, build_matrix
 from fedbucket.learners.additive.fit_sums import FitLayout
 from fedbucket.learners.additive.nodes import KNOTS, Term, count_outputs
 from fedbucket.learners.sums.learner import State, Study, Total
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 CONVERGED = 0.005  # loss per row that a further step may still promise, in nats or in half the target's variance
 

@@ -12,10 +12,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.settings import Category, Date, Numeric, Table
 from fedbucket.learners.sums.ranges import within_agreed_range
-from fedbucket.tables.columns import Parsed
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
+from fedbucket.tables.rows.columns import Parsed
+from fedbucket.tables.rows.encoding import Floats
 
 KNOTS = 33
 

@@ -9,11 +9,11 @@ import math
 
 import numpy as np
 
+from fedbucket.learners.additive.amounts.magnitudes import Amounts
 from fedbucket.learners.additive.fit_sums import LARGEST_RESIDUAL, FitLayout
-from fedbucket.learners.additive.magnitudes import Amounts
 from fedbucket.learners.additive.newton import Newton
 from fedbucket.learners.sums.learner import State, Total
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 _CURVATURE_SHARE = 0.1  # of the fit's budget
 _THRESHOLD_SHARE = 0.03  # for adapting the clipping threshold of a regression

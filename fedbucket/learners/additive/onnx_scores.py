@@ -3,13 +3,13 @@
 import numpy as np
 from onnx import TensorProto
 
-from fedbucket.exchange.settings import Category, Table
 from fedbucket.learners.additive.model import AdditiveModel, Pair
 from fedbucket.learners.additive.nodes import KNOTS, Term
+from fedbucket.learners.prediction.onnx_export import within_agreed_range
+from fedbucket.learners.prediction.onnx_graph import Graph
 from fedbucket.learners.sums.link import LARGEST_LOG
-from fedbucket.models.onnx_export import within_agreed_range
-from fedbucket.models.onnx_graph import Graph
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.rows.encoding import Floats
 
 
 def additive_scores(graph: Graph, model: AdditiveModel, parsed: dict[str, str]) -> str:

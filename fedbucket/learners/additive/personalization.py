@@ -12,13 +12,13 @@ from scipy.optimize import minimize, nnls
 from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.personalization import NOT_COVERED, Personalized, measure_loss
+from fedbucket.learners.prediction.frames import open_as_file
 from fedbucket.learners.stacking.own_models import OwnModels, fit_own_models
 from fedbucket.learners.stacking.stack import Stack, StackedTableModel
 from fedbucket.learners.sums.link import find_balancing_shift, measure_tweedie_loss, read_offsets
-from fedbucket.models.frames import open_as_file
-from fedbucket.tables.encoding import Floats
-from fedbucket.tables.fitness import refuse_unfit
-from fedbucket.tables.training_rows import read_training_rows
+from fedbucket.tables.checks.fitness import refuse_unfit
+from fedbucket.tables.rows.encoding import Floats
+from fedbucket.tables.rows.training_rows import read_training_rows
 
 _PRIOR = np.array([1.0, 0.0, 0.0])  # with few rows, the stack stays near the federated model
 _WEIGHT_PENALTY, _INTERCEPT_PENALTY = 4.0, 0.25  # the precisions of normal priors

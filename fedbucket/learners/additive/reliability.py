@@ -4,11 +4,11 @@ import math
 
 import numpy as np
 
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Category, Table
 from fedbucket.learners.additive.methods import estimate_study_noise
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.sums.learner import State
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Category, Table
 
 _ROWS_FOR_RANGES = 10  # per standard deviation of the noise, and per root of the number of columns
 _ROWS_FOR_SHAPE = 100  # per standard deviation of the noise: with fewer, noise alone gives the target a tail

@@ -6,16 +6,16 @@ from typing import Self
 
 import numpy as np
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.model_file import read_model_file
-from fedbucket.exchange.settings import TrainSettings
 from fedbucket.learners.additive.baseline import fit_sites_without_noise
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.personalization import Personalized
+from fedbucket.learners.prediction.table_model import Predictor
 from fedbucket.learners.stacking.own_models import fit_own_models
 from fedbucket.learners.sums.site import SumSite
-from fedbucket.models.table_model import Predictor
-from fedbucket.tables.columns import Columns
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.model_file import read_model_file
+from fedbucket.protocol.settings import TrainSettings
+from fedbucket.tables.rows.columns import Columns
 
 
 class AdditiveSite(SumSite):

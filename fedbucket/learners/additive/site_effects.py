@@ -5,14 +5,14 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category
 from fedbucket.learners.additive.basis import Block
 from fedbucket.learners.additive.fit_sums import FitLayout
 from fedbucket.learners.additive.model import SITE_TENSOR
 from fedbucket.learners.additive.nodes import Term, terms_of
 from fedbucket.learners.sums.learner import State, Study, Total
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 SITE = ""  # the key of each row's site among the parsed columns. No column has this name
 _HEIGHT = 0.75  # of a site's indicator, beside the constant feature 1

@@ -4,27 +4,27 @@ import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from fedbucket.exchange.errors import InvalidTensorFile
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Category, Table
-from fedbucket.exchange.sums import State
 from fedbucket.learners.additive.basis import list_closed_categories
 from fedbucket.learners.additive.effects import list_effects, list_pair_effects
 from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
 from fedbucket.learners.additive.model import CEILING, PAIR_TENSORS, SITE_TENSOR, AdditiveModel
 from fedbucket.learners.additive.nodes import count_outputs, terms_of
-from fedbucket.learners.additive.pair_basis import WIDTH, count_pairs
+from fedbucket.learners.additive.pairs.pair_basis import WIDTH, count_pairs
 from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.kinds import kind_named
-from fedbucket.models.explanation import Explanation
-from fedbucket.models.table_model import TableModel, check_tensors
-from fedbucket.results.stored_notices import store_notices
-from fedbucket.tables.columns import Parsed
+from fedbucket.learners.prediction.explanation import Explanation
+from fedbucket.learners.prediction.table_model import TableModel, check_tensors
+from fedbucket.learners.results.stored_notices import store_notices
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.columns import Parsed
 from fedbucket.wording import make_id
 
 if TYPE_CHECKING:
-    from fedbucket.models.onnx_graph import Graph
+    from fedbucket.learners.prediction.onnx_graph import Graph
 
 _VALUES_OF_A_NUMBER, _FEW_COMBINATIONS = 100, 10_000  # as many values as an age in years has
 _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combinations (table.holdout)"

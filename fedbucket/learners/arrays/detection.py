@@ -7,7 +7,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from fedbucket.exchange.task_files import is_task, main_module
+from fedbucket.protocol.task_files import is_task, main_module
 
 
 def is_array_task(task: Path | Mapping[str, Callable[..., Any]]) -> bool:

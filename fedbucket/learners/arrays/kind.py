@@ -3,12 +3,12 @@
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedbucket.exchange.settings import Table
 from fedbucket.learners.arrays.task import ArrayTask, array_task_of, dump_initial_model, load_array_task
 from fedbucket.learners.kind import TaskCode
 from fedbucket.learners.tasks.code import approved_digest
 from fedbucket.learners.tasks.initial_weights import given_weights
 from fedbucket.learners.tasks.kind import TaskKind
+from fedbucket.protocol.settings import Table
 
 if TYPE_CHECKING:
     from fedbucket.learners.arrays.site import ArraySite

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Self
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.settings import TrainSettings
 from fedbucket.learners.arrays.task import ArrayTask
 from fedbucket.learners.arrays.training import ArrayTraining
 from fedbucket.learners.arrays.weights import Weights, list_non_finite
 from fedbucket.learners.personalization import Personalized
+from fedbucket.learners.results.scores import Scores
 from fedbucket.learners.site import Site, SiteAccess
-from fedbucket.results.scores import Scores
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import TrainSettings
 
 if TYPE_CHECKING:
     from fedbucket.learners.arrays.kind import ArrayKind

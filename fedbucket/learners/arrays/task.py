@@ -20,16 +20,16 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.exchange.errors import TaskError, UnsupportedModel
-from fedbucket.exchange.public import name_buffers
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.settings import FederationSettings, Table
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.arrays.weights import Weights, as_weights, conform_weights, list_non_finite
+from fedbucket.learners.results.scores import Scores
 from fedbucket.learners.tasks.child_processes import ImportedTask, record_import, share_with_children
 from fedbucket.learners.tasks.code import blame_task, derive_seed, read_task
 from fedbucket.learners.tasks.tensor_roles import list_untrained
-from fedbucket.results.scores import Scores
+from fedbucket.protocol.errors import TaskError, UnsupportedModel
+from fedbucket.protocol.public import name_buffers
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.weights import layout
 
 _REQUIRED, _OPTIONAL = ("initial_weights", "train"), ("evaluate", "load_model")
 _SEEDS = 2**32  # the range that NumPy's global generator and scikit-learn accept

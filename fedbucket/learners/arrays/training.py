@@ -11,14 +11,14 @@ from fedbucket.client.consent import agreed
 from fedbucket.client.data import client_source
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import FedbucketError, InvalidTensorFile, TaskError
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings, Table
-from fedbucket.exchange.visible import visible
 from fedbucket.learners.arrays.task import ArrayTask, load_array_task
 from fedbucket.learners.arrays.weights import Weights, floating, is_unchanged, list_non_finite
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.tasks.code import drop_undefined_metrics, refuse_unfit_metrics
+from fedbucket.protocol.errors import FedbucketError, InvalidTensorFile, TaskError
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, Table
+from fedbucket.protocol.visible import visible
 
 log = logging.getLogger(__name__)
 

@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.visible import visible
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.visible import visible
 
 Weights = dict[str, NDArray[Any]]
 

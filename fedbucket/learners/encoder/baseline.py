@@ -6,13 +6,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.sums import Total
 from fedbucket.learners.encoder.head import Head, embedded_rows, encoder_of
 from fedbucket.learners.encoder.learner import HeadLearner
 from fedbucket.learners.sums.learner import Study
-from fedbucket.tables.columns import Columns, Split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.sums import Total
+from fedbucket.tables.rows.columns import Columns, Split
+from fedbucket.tables.rows.encoding import Floats
 
 _RIDGES = (10.0, 3.0, 1.0, 0.3, 0.1, 0.03, 0.01, 0.003)  # on the summed loss
 _VALIDATED = 5  # one in so many rows chooses the ridge

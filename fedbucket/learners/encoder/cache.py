@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.client.cache_parts import CacheParts
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.weights import layout
 
 _PART_ROWS = 2000
 _ENCODER = "encoder_sha256"  # metadata

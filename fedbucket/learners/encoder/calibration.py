@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.sums import State, Total
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.sums import State, Total
+from fedbucket.tables.rows.encoding import Floats
 
 # Weights in a row's vector. Its gap has a square of at most 1, its residual of 2, and its slopes of 1/8.
 _GAP, _RESIDUAL, _SLOPE = math.sqrt(0.3), math.sqrt(0.55 / 2), math.sqrt(0.15 * 8)

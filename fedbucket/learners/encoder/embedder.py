@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import UnreadableInput
-from fedbucket.exchange.settings.encoder import Encoder
 from fedbucket.learners.encoder.cache import EmbeddingCache
 from fedbucket.learners.encoder.files import read_pinned
 from fedbucket.learners.encoder.images import decode_image, read_image_file, require_pillow
 from fedbucket.learners.encoder.own_copy import Folder
-from fedbucket.tables.contents import folder_of as folder_of
-from fedbucket.tables.raw import require_library
-from fedbucket.tables.sources import RemoteImages
+from fedbucket.protocol.errors import UnreadableInput
+from fedbucket.protocol.settings.tables.encoder import Encoder
+from fedbucket.tables.formats.contents import folder_of as folder_of
+from fedbucket.tables.formats.raw import require_library
+from fedbucket.tables.formats.sources import RemoteImages
 
 if TYPE_CHECKING:
     from fedbucket.learners.encoder.network import Network

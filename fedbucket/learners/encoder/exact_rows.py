@@ -7,7 +7,7 @@ in any order, for rows of up to 4,096 elements.
 
 import numpy as np
 
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 _STEP = 2.0**-20
 _WEIGHT_STEP, _LARGEST_WEIGHT = 2.0**-16, 2.0**10

@@ -6,13 +6,20 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Literal
 
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.settings import validate
-from fedbucket.exchange.settings.encoder import CONFIG, ENCODER_FILES, PREPROCESSOR, TOKENIZER, Encoder, is_hub_name
 from fedbucket.learners.encoder.limits import check_sizes, limit_text_length
 from fedbucket.learners.encoder.own_copy import Folder, select_folder
-from fedbucket.tables.raw import require_library
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import validate
+from fedbucket.protocol.settings.tables.encoder import (
+    CONFIG,
+    ENCODER_FILES,
+    PREPROCESSOR,
+    TOKENIZER,
+    Encoder,
+    is_hub_name,
+)
+from fedbucket.tables.formats.raw import require_library
 
 # In evaluation mode these draw no random numbers and keep no state. Others may: a dynamic rotary embedding, for
 # example, remembers the longest text so far, so that one row would change the embeddings of later ones.

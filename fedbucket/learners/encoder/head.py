@@ -5,13 +5,13 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.settings.encoder import Encoder
-from fedbucket.exchange.sums import State
 from fedbucket.learners.encoder.exact_rows import multiply, normalize, to_grid
 from fedbucket.learners.sums.softmax import class_probabilities
-from fedbucket.tables.columns import Columns, Parsed
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.tables.encoder import Encoder
+from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.columns import Columns, Parsed
+from fedbucket.tables.rows.encoding import Floats
 
 INTERCEPT = 0.1  # the constant feature
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import UnreadableInput
-from fedbucket.tables.limits import MAX_IMAGE
-from fedbucket.tables.raw import require_library
+from fedbucket.protocol.errors import UnreadableInput
+from fedbucket.tables.formats.limits import MAX_IMAGE
+from fedbucket.tables.formats.raw import require_library
 
 if TYPE_CHECKING:
     from PIL.Image import Image

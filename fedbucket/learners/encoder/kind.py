@@ -4,23 +4,23 @@ import math
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.sums import State
 from fedbucket.learners.encoder.baseline import fit_baseline
 from fedbucket.learners.encoder.head import Head, embedded_rows, encoder_of
 from fedbucket.learners.encoder.learner import HeadLearner
 from fedbucket.learners.encoder.table_model import load_head
 from fedbucket.learners.kind import Description
+from fedbucket.learners.prediction.table_model import TableModel
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import Study
-from fedbucket.models.table_model import TableModel
-from fedbucket.results.names import Names
-from fedbucket.results.stored_notices import read_notices, store_notices
-from fedbucket.tables.columns import Columns
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.columns import Columns
 
 if TYPE_CHECKING:
     from fedbucket.learners.sums.site import SumSite

@@ -12,9 +12,6 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings.encoder import CALIBRATION_ROUNDS
-from fedbucket.exchange.sums import FIT, State, SumRound, Total
 from fedbucket.learners.encoder import calibration
 from fedbucket.learners.encoder.exact_rows import limit_norms, multiply, normalize
 from fedbucket.learners.encoder.head import Head, embedded_rows, encoder_of
@@ -22,8 +19,11 @@ from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.evaluation.risk_sums import RiskSums
 from fedbucket.learners.sums.learner import Study, SumLearner
 from fedbucket.learners.sums.softmax import class_probabilities
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings.tables.encoder import CALIBRATION_ROUNDS
+from fedbucket.protocol.sums import FIT, State, SumRound, Total
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 MOST_CLASSES = 1000
 _CENTRE_SHARE, _WHITEN_SHARE, _CALIBRATE_SHARE = 0.06, 0.10, 0.04  # of μ²; fitting takes the rest

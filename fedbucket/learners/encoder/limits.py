@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from itertools import groupby
 from typing import Any
 
-from fedbucket.tables.limits import MAX_CONTENT
+from fedbucket.tables.formats.limits import MAX_CONTENT
 
 _MAX_SIZES = {
     **dict.fromkeys(("num_hidden_layers", "n_layers", "num_hidden_groups"), 48),

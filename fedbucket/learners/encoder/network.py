@@ -15,10 +15,10 @@ from numpy.typing import NDArray
 from safetensors.torch import load as load_safetensors
 from tokenizers import Tokenizer
 
-from fedbucket.exchange.errors import TaskError, UnreadableInput
-from fedbucket.exchange.settings.encoder import CONFIG, PREPROCESSOR, TOKENIZER, WEIGHTS, Encoder
 from fedbucket.learners.encoder.images import decode_image, to_square
 from fedbucket.learners.encoder.limits import limit_text_length
+from fedbucket.protocol.errors import TaskError, UnreadableInput
+from fedbucket.protocol.settings.tables.encoder import CONFIG, PREPROCESSOR, TOKENIZER, WEIGHTS, Encoder
 
 # Settings with these words in their names can make transformers fetch kernels or read further files.
 _IGNORED_SETTINGS = ("implementation", "quantization", "transformers_", "kernel_config", "custom_", "dtype", "fusion")

@@ -4,11 +4,11 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from fedbucket.client.data import with_any_names
-from fedbucket.exchange.errors import NotFound, StoreError, StoreUnavailable, TaskError
-from fedbucket.exchange.settings import ClientSettings, Identity
-from fedbucket.exchange.settings.encoder import CONFIG, Encoder
-from fedbucket.exchange.stores import ANY_SIZE, Store, open_store
-from fedbucket.exchange.stores.urls import in_bucket
+from fedbucket.protocol.errors import NotFound, StoreError, StoreUnavailable, TaskError
+from fedbucket.protocol.settings import ClientSettings, Identity
+from fedbucket.protocol.settings.tables.encoder import CONFIG, Encoder
+from fedbucket.protocol.stores import ANY_SIZE, Store, open_store
+from fedbucket.protocol.stores.urls import in_bucket
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, ClassVar, Literal, Self
 
-from fedbucket.exchange.errors import RequestError, TaskError, UnreadableInput
-from fedbucket.exchange.settings import FederationSettings, Table, validate
 from fedbucket.learners.encoder.files import pin_encoder, read_tokenizer
 from fedbucket.learners.encoder.images import decode_image, read_image_file, require_pillow
 from fedbucket.learners.encoder.learner import MOST_CLASSES
@@ -18,13 +16,15 @@ from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.sums.plans import sum_kind_of
-from fedbucket.tables.contents import folder_of
-from fedbucket.tables.image_folders import is_image_name
-from fedbucket.tables.inclusion import with_criteria
-from fedbucket.tables.normalising import match_name
-from fedbucket.tables.persons import are_measurements, find_persons
-from fedbucket.tables.proposal import FEWEST_PERSONS, Proposal, Seen, choose_target, count_values, propose
-from fedbucket.tables.sites import Sites
+from fedbucket.protocol.errors import RequestError, TaskError, UnreadableInput
+from fedbucket.protocol.settings import FederationSettings, Table, validate
+from fedbucket.tables.formats.contents import folder_of
+from fedbucket.tables.formats.image_folders import is_image_name
+from fedbucket.tables.formats.normalising import match_name
+from fedbucket.tables.rows.inclusion import with_criteria
+from fedbucket.tables.schema.persons import are_measurements, find_persons
+from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal, Seen, choose_target, count_values, propose
+from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import some
 
 DEFAULT_ENCODERS = {"image": "facebook/dinov2-small", "text": "sentence-transformers/all-MiniLM-L6-v2"}

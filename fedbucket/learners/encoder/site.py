@@ -10,10 +10,6 @@ from pathlib import Path
 import numpy as np
 
 from fedbucket.client.preflight import PreflightResult
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import StoreError, TaskError
-from fedbucket.exchange.notices import Notice, list_warning_texts
-from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.learners.encoder.cache import EmbeddingCache
 from fedbucket.learners.encoder.embedder import LIBRARIES, REPORTED_ROWS, Embedder, find_unreadable
 from fedbucket.learners.encoder.files import read_pinned, read_tokenizer
@@ -24,12 +20,16 @@ from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.site import SumSite
 from fedbucket.learners.sums.table_sums import SiteFacts, TableSums
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import StoreError, TaskError
+from fedbucket.protocol.notices import Notice, list_warning_texts
+from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.tables.blocks.table import MemoryRows
-from fedbucket.tables.columns import Columns, Split, join_columns
-from fedbucket.tables.contents import folder_of
-from fedbucket.tables.encoding import Splitter
-from fedbucket.tables.image_folders import find_manifest, has_images
-from fedbucket.tables.sources import RemoteImages, remote_images_of
+from fedbucket.tables.formats.contents import folder_of
+from fedbucket.tables.formats.image_folders import find_manifest, has_images
+from fedbucket.tables.formats.sources import RemoteImages, remote_images_of
+from fedbucket.tables.rows.columns import Columns, Split, join_columns
+from fedbucket.tables.rows.encoding import Splitter
 from fedbucket.wording import count
 
 log = logging.getLogger(__name__)

@@ -8,9 +8,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import InvalidTensorFile, SettingsError
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.sums import State
 from fedbucket.learners.encoder.cache import EmbeddingCache
 from fedbucket.learners.encoder.embedder import Embedder, find_unreadable
 from fedbucket.learners.encoder.head import Head, encoder_of
@@ -19,14 +16,17 @@ from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import read_risk_counts
+from fedbucket.learners.prediction.input_check import InputCheck
+from fedbucket.learners.prediction.table_model import TableModel, check_tensors
 from fedbucket.learners.sums.learner import Study
-from fedbucket.models.input_check import InputCheck
-from fedbucket.models.table_model import TableModel, check_tensors
-from fedbucket.tables.contents import folder_of
-from fedbucket.tables.encoding import Floats, read_contents
-from fedbucket.tables.image_folders import IMAGE
-from fedbucket.tables.reading import Block
-from fedbucket.tables.sources import Source, declaration_of, list_shards
+from fedbucket.protocol.errors import InvalidTensorFile, SettingsError
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.sums import State
+from fedbucket.tables.formats.contents import folder_of
+from fedbucket.tables.formats.image_folders import IMAGE
+from fedbucket.tables.formats.reading import Block
+from fedbucket.tables.formats.sources import Source, declaration_of, list_shards
+from fedbucket.tables.rows.encoding import Floats, read_contents
 
 
 @dataclass(frozen=True, eq=False, repr=False)

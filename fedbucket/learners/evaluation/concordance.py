@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 
 def count_concordant(risks: Floats, times: Floats, events: NDArray[Any]) -> tuple[float, float, float]:

@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from datetime import date
 
-from fedbucket.exchange.settings import Table
-from fedbucket.models.column_effects import Effect, PairEffect, SiteEffect
-from fedbucket.results.exhibits import Axis, DotPlot, Figure, HeatMap, LinePlot, Mark, Point, Series
-from fedbucket.results.names import Names, name_level
-from fedbucket.results.rounding import format_significant
+from fedbucket.learners.prediction.column_effects import Effect, PairEffect, SiteEffect
+from fedbucket.learners.results.exhibits import Axis, DotPlot, Figure, HeatMap, LinePlot, Mark, Point, Series
+from fedbucket.learners.results.names import Names, name_level
+from fedbucket.learners.results.rounding import format_significant
+from fedbucket.protocol.settings import Table
 
 _LEADING = 6  # columns whose plots are not folded
 _MOST_LEVELS = 16

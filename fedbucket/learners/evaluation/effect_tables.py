@@ -3,10 +3,10 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from fedbucket.exchange.settings import Table
-from fedbucket.models.column_effects import Effect, PairEffect, SiteEffect
-from fedbucket.models.input_check import format_value
-from fedbucket.results.stored_tables import DataTable
+from fedbucket.learners.prediction.column_effects import Effect, PairEffect, SiteEffect
+from fedbucket.learners.prediction.input_check import format_value
+from fedbucket.learners.results.stored_tables import DataTable
+from fedbucket.protocol.settings import Table
 
 
 def tabulate_effects(

@@ -14,7 +14,7 @@ from fedbucket.learners.evaluation.figures import (
     Evaluation,
     gather_metrics,
 )
-from fedbucket.results.intervals import Estimate, around, between, estimate_ratio
+from fedbucket.learners.results.intervals import Estimate, around, between, estimate_ratio
 
 _FEWEST_ROWS = 10
 _CLIPPED_SQUARES = 1.0  # standard deviation of what a clipped row lacks of its square, in squared limits

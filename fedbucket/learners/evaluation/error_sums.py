@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedbucket.learners.sums.learner import State, Total
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 _SIZES = 2.0 ** (np.arange(47) / 2 - 4)  # the edges of the first round, in scales
 _WEIGHTS = np.sqrt([0.06, 0.1, 0.3, 0.44, 0.1])  # of `ErrorMoments.sums` in a row's vector: the squares add up to 1

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 
 from pydantic import Field
 
-from fedbucket.exchange.documents import Document
-from fedbucket.results.intervals import Estimate
+from fedbucket.learners.results.intervals import Estimate
+from fedbucket.protocol.documents import Document
 
 SHARES = (0.15, 0.85)  # of μ²: the first round finds where the rows are, and the second measures
 LARGEST_ERROR = 0.125  # standard error of an AUC or r² that is still reported

@@ -3,22 +3,22 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.learners.evaluation.effect_figures import present_effects, present_pairs, present_sites
 from fedbucket.learners.evaluation.effect_tables import tabulate_effects
 from fedbucket.learners.evaluation.figures import CalibrationBin, Evaluation
 from fedbucket.learners.evaluation.total_sums import RATIO, SHARE_ABOVE_CAP
-from fedbucket.models.column_effects import Effect, PairEffect, SiteEffect
-from fedbucket.results import exhibits
-from fedbucket.results.comparison import metric_order
-from fedbucket.results.exhibits import CI, Axis, Figure, LinePlot, Point, Row, Series
-from fedbucket.results.flow import FLOW_TABLES
-from fedbucket.results.intervals import around
-from fedbucket.results.names import Names
-from fedbucket.results.rounding import WITHHELD, describe_count, format_ratio, format_share, format_significant
-from fedbucket.results.stored_tables import parse_field, tables_in
-from fedbucket.results.study import Answer, StudyResult
+from fedbucket.learners.prediction.column_effects import Effect, PairEffect, SiteEffect
+from fedbucket.learners.results import exhibits
+from fedbucket.learners.results.comparison import metric_order
+from fedbucket.learners.results.exhibits import CI, Axis, Figure, LinePlot, Point, Row, Series
+from fedbucket.learners.results.flow import FLOW_TABLES
+from fedbucket.learners.results.intervals import around
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.rounding import WITHHELD, describe_count, format_ratio, format_share, format_significant
+from fedbucket.learners.results.stored_tables import parse_field, tables_in
+from fedbucket.learners.results.study import Answer, StudyResult
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.wording import SPACE, label, sentence
 
 _EXACT_PLOTS = (

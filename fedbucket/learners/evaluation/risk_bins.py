@@ -7,7 +7,7 @@ from functools import cached_property
 import numpy as np
 
 from fedbucket.learners.sums.distribution import denoise_counts
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 GRID = np.linspace(-10, 10, 21)  # log-odds: the edges of the first round
 LEAST_PROBABILITY = 1e-15  # as in the exact log loss

@@ -19,9 +19,9 @@ from fedbucket.learners.evaluation.figures import (
     gather_metrics,
 )
 from fedbucket.learners.evaluation.risk_sums import RiskCounts
-from fedbucket.results.few_events import estimate_share
-from fedbucket.results.intervals import Estimate, Z, around, between, estimate_ratio, guard_selection
-from fedbucket.tables.encoding import Floats
+from fedbucket.learners.results.few_events import estimate_share
+from fedbucket.learners.results.intervals import Estimate, Z, around, between, estimate_ratio, guard_selection
+from fedbucket.tables.rows.encoding import Floats
 
 _SIGNIFICANT = 3.0  # standard deviations of noise by which the rows of each kind must be known to exist
 _WIDEST_LOSS = 0.9  # interval of a log loss up to 1, and relative to a larger one

@@ -14,10 +14,10 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.evaluation.risk_bins import GRID, LEAST_PROBABILITY, RiskBins, expit, place_edges
+from fedbucket.learners.results.intervals import Estimate, around
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.ranges import pad
-from fedbucket.results.intervals import Estimate, around
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 _NOISED_EDGES, _EXACT_EDGES = 31, 511
 _HISTOGRAM, _LOSS, _RISK = np.sqrt([0.92, 0.06, 0.02])  # weights in a row's vector, whose squares add up to 1

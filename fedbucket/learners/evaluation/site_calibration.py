@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Table
-from fedbucket.results.rounding import format_percent, format_significant
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.learners.results.rounding import format_percent, format_significant
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 from fedbucket.wording import series
 
 _SIGNIFICANT = 4.0  # standard errors

@@ -6,11 +6,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.settings import Table
-from fedbucket.results.scores import ConstantScores, Scores
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.learners.results.scores import ConstantScores, Scores
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 _GROUPS = 20  # each left out once, for the confidence interval of a gain
 _CALIBRATION_BINS = 10

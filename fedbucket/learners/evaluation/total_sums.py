@@ -5,8 +5,8 @@ import math
 import numpy as np
 
 from fedbucket.learners.evaluation.figures import TOO_FEW, Capping, Evaluation, gather_metrics
-from fedbucket.results.intervals import Estimate, around, between, estimate_ratio
-from fedbucket.tables.encoding import Floats
+from fedbucket.learners.results.intervals import Estimate, around, between, estimate_ratio
+from fedbucket.tables.rows.encoding import Floats
 
 RATIO = "predicted_over_observed"
 SHARE_ABOVE_CAP = "share_above_cap"

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.public import name_buffers
-from fedbucket.exchange.settings.external import INITIAL_WEIGHTS
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.kind import Description
 from fedbucket.learners.tasks.initial_weights import given_weights, read_base
 from fedbucket.learners.tasks.kind import TaskKind
 from fedbucket.learners.tasks.tensor_roles import list_trained, list_untrained, map_tied_names
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.public import name_buffers
+from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
+from fedbucket.protocol.weights import layout
 
 if TYPE_CHECKING:
     from fedbucket.learners.site import Site, SiteAccess

@@ -9,10 +9,10 @@ import torch
 from torch.nn import Module
 from torch.utils.data import Dataset
 
-from fedbucket.exchange.settings import TrainSettings
-from fedbucket.learners.neural.classes import IGNORED, predicts_next_token
-from fedbucket.learners.neural.collation import Batch, compute_loss, load_batches
+from fedbucket.learners.neural.data.classes import IGNORED, predicts_next_token
+from fedbucket.learners.neural.data.collation import Batch, compute_loss, load_batches
 from fedbucket.learners.neural.task import Task
+from fedbucket.protocol.settings import TrainSettings
 
 
 def limit_micro_batch(settings: TrainSettings, own_limit: int | None) -> TrainSettings:

@@ -5,18 +5,18 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.settings import Category, Date, Numeric, Table
+from fedbucket.learners.prediction.table_model import TableModel, check_tensors
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.link import predict_values
 from fedbucket.learners.sums.ranges import within_agreed_range
 from fedbucket.learners.sums.softmax import class_probabilities
-from fedbucket.models.table_model import TableModel, check_tensors
-from fedbucket.tables.columns import Parsed
-from fedbucket.tables.encoding import Floats, ends, width
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
+from fedbucket.tables.rows.columns import Parsed
+from fedbucket.tables.rows.encoding import Floats, ends, width
 
 if TYPE_CHECKING:
-    from fedbucket.models.onnx_graph import Graph
+    from fedbucket.learners.prediction.onnx_graph import Graph
 
 _HIDDEN = 16
 

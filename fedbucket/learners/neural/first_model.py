@@ -3,14 +3,14 @@
 import logging
 from pathlib import Path
 
-from fedbucket.exchange.errors import InvalidTensorFile
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.local_training import initial_model
-from fedbucket.learners.neural.peft_adapters import is_personalized, load_adapter
+from fedbucket.learners.neural.peft.peft_adapters import is_personalized, load_adapter
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.tasks.initial_weights import find_adapter, given_weights, refuse_other_base
 from fedbucket.learners.tasks.normalisation import count_treatments, describe_treatments
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
 

@@ -13,13 +13,13 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.visible import visible
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.keras_models import SEED_NAME
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.tensor_digests import checksum_of, has_values
 from fedbucket.learners.neural.tensor_digests import digest_of as digest_of
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.visible import visible
+from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
 

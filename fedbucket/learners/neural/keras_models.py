@@ -10,8 +10,8 @@ from weakref import WeakSet
 
 from torch.nn import Module
 
+from fedbucket.learners.neural.data.object_graph import walk_objects
 from fedbucket.learners.neural.generators import keep_generators
-from fedbucket.learners.neural.object_graph import walk_objects
 
 SEED_NAME = "seed_generator_state"  # ends the name of the frozen weight from which a layer draws its random numbers
 

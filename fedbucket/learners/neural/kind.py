@@ -4,14 +4,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from fedbucket.exchange.errors import SettingsError, TaskError
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.settings import Table
 from fedbucket.learners.kind import TaskCode
 from fedbucket.learners.neural.dense import load_dense
+from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.tasks.code import approved_digest
 from fedbucket.learners.tasks.kind import TaskKind
-from fedbucket.models.table_model import TableModel
+from fedbucket.protocol.errors import SettingsError, TaskError
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.settings import Table
 
 if TYPE_CHECKING:
     from torch.nn import Module

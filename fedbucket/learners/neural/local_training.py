@@ -23,22 +23,11 @@ from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.privacy.mechanisms import Difference, Mechanism, mechanism_of
 from fedbucket.client.privacy.noise import Source
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import TaskError, UnsupportedModel
-from fedbucket.exchange.public import BASE, name_buffers
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.settings import Agreement, ClientSettings, FederationSettings
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.accumulation import limit_micro_batch
-from fedbucket.learners.neural.batch_norm import convert_batch_norms, hold_statistics
-from fedbucket.learners.neural.batches import in_memory
-from fedbucket.learners.neural.correct_count import count_correct
-from fedbucket.learners.neural.data_checks import misfit
-from fedbucket.learners.neural.derived_buffers import list_spectral_vectors
-from fedbucket.learners.neural.examples import NoExamples, notes, refuse_leaking_split, training_data
-from fedbucket.learners.neural.frozen_weights import base_of, digest_of, frozen, watch_frozen
-from fedbucket.learners.neural.model_building import GlobalModels
-from fedbucket.learners.neural.model_checks import (
+from fedbucket.learners.neural.checks.data_checks import misfit
+from fedbucket.learners.neural.checks.examples import NoExamples, notes, refuse_leaking_split, training_data
+from fedbucket.learners.neural.checks.model_checks import (
     drop_undefined_metrics,
     is_finite,
     refuse_non_finite_weights,
@@ -46,22 +35,28 @@ from fedbucket.learners.neural.model_checks import (
     refuse_undeclared_rows,
     refuse_unfit_metrics,
 )
-from fedbucket.learners.neural.peft_export import warn_of_failing_export
-from fedbucket.learners.neural.peft_models import has_adapter
+from fedbucket.learners.neural.checks.preflight import check_order, check_own_training, check_rows, check_task
+from fedbucket.learners.neural.data.batches import in_memory
+from fedbucket.learners.neural.distributed.rank_messages import describe_setup
+from fedbucket.learners.neural.distributed.rank_sums import DividedSums, open_round
+from fedbucket.learners.neural.frozen_weights import base_of, digest_of, frozen, watch_frozen
+from fedbucket.learners.neural.model_building import GlobalModels
+from fedbucket.learners.neural.peft.peft_export import warn_of_failing_export
+from fedbucket.learners.neural.peft.peft_models import has_adapter
 from fedbucket.learners.neural.per_example.non_raising import quietly
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.slots import enough_slots, random_slots
 from fedbucket.learners.neural.per_example.supported_layers import start_training
-from fedbucket.learners.neural.preflight import check_order, check_own_training, check_rows, check_task
-from fedbucket.learners.neural.private_training import (
+from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms, hold_statistics
+from fedbucket.learners.neural.privacy.correct_count import count_correct
+from fedbucket.learners.neural.privacy.derived_buffers import list_spectral_vectors
+from fedbucket.learners.neural.privacy.private_training import (
     Examples,
     digest_rows,
     private_rows,
     refuse_unfit_model,
     train_privately,
 )
-from fedbucket.learners.neural.rank_messages import describe_setup
-from fedbucket.learners.neural.rank_sums import DividedSums, open_round
 from fedbucket.learners.neural.task import Load, Task, first, load_task, seed_torch
 from fedbucket.learners.neural.tensor_digests import checksum_of
 from fedbucket.learners.neural.training import derive_seed, evaluate, fit, seed_secretly
@@ -75,6 +70,11 @@ from fedbucket.learners.neural.weights import (
 )
 from fedbucket.learners.ranks import Ranks
 from fedbucket.learners.tasks.tensor_roles import list_declared_untrained
+from fedbucket.protocol.errors import TaskError, UnsupportedModel
+from fedbucket.protocol.public import BASE, name_buffers
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
 

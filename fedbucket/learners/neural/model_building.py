@@ -6,20 +6,20 @@ from collections.abc import Hashable
 from torch import Tensor
 from torch.nn import Module
 
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
-from fedbucket.learners.neural.batch_norm import convert_batch_norms
-from fedbucket.learners.neural.derived_buffers import list_derived_buffers, refresh_buffers
+from fedbucket.learners.neural.checks.model_checks import refuse_non_finite_weights
 from fedbucket.learners.neural.frozen_weights import frozen, refuse_replaced_base
 from fedbucket.learners.neural.generators import keep_generators
-from fedbucket.learners.neural.model_checks import refuse_non_finite_weights
 from fedbucket.learners.neural.per_example.model_state import LoadBase
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.supported_layers import start_training
+from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
+from fedbucket.learners.neural.privacy.derived_buffers import list_derived_buffers, refresh_buffers
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.learners.tasks.code import derive_seed
 from fedbucket.learners.tasks.normalisation import GROUPS
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 
 
 def build_trial_model(task: Task, settings: FederationSettings, device: str) -> tuple[Module, OwnModel]:

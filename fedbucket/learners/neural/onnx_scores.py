@@ -3,10 +3,10 @@
 from functools import reduce
 from typing import TYPE_CHECKING
 
-from fedbucket.exchange.settings import Category, Date, Numeric
-from fedbucket.models.onnx_export import within_agreed_range
-from fedbucket.models.onnx_graph import Graph
-from fedbucket.tables.encoding import Floats, ends
+from fedbucket.learners.prediction.onnx_export import within_agreed_range
+from fedbucket.learners.prediction.onnx_graph import Graph
+from fedbucket.protocol.settings import Category, Date, Numeric
+from fedbucket.tables.rows.encoding import Floats, ends
 
 if TYPE_CHECKING:
     from fedbucket.learners.neural.dense import DenseModel

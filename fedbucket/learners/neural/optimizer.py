@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.optim.adam import adam
 from torch.optim.sgd import sgd
 
-from fedbucket.exchange.settings.train import OptimizerName
+from fedbucket.protocol.settings.train import OptimizerName
 
 
 class LocalOptimizer:

@@ -18,15 +18,15 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.device import check_device
 from fedbucket.client.privacy.noise import Source
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.settings import ClientSettings, FederationSettings
-from fedbucket.exchange.weights import layout
+from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.keras_models import has_keras_layers
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
-from fedbucket.learners.neural.preflight import check_task
 from fedbucket.learners.neural.task import Task, task_of
 from fedbucket.learners.neural.weights import load_into, tied
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
 

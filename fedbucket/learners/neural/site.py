@@ -13,38 +13,38 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.preflight import PreflightResult, RoundTime
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.settings import Table, TrainSettings
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.neural.accumulation import limit_micro_batch
-from fedbucket.learners.neural.baseline import ADAM, TimeLimit, as_federated, train_to_convergence
-from fedbucket.learners.neural.batch_norm import hold_statistics
-from fedbucket.learners.neural.evaluation import evaluate_checked, mean_loss, predictions
-from fedbucket.learners.neural.examples import training_data
-from fedbucket.learners.neural.gradient_norms import measure_gradient_norms
-from fedbucket.learners.neural.local_training import LocalTraining
-from fedbucket.learners.neural.model_building import bind_base
-from fedbucket.learners.neural.personalization import find_persons, personalize_module
-from fedbucket.learners.neural.preflight import check_lost_state
-from fedbucket.learners.neural.private_training import sums_clipped_gradients
-from fedbucket.learners.neural.round_time import RoundTimer
-from fedbucket.learners.neural.row_independence import (
+from fedbucket.learners.neural.assessment.baseline import ADAM, TimeLimit, as_federated, train_to_convergence
+from fedbucket.learners.neural.assessment.evaluation import evaluate_checked, mean_loss, predictions
+from fedbucket.learners.neural.assessment.personalization import find_persons, personalize_module
+from fedbucket.learners.neural.assessment.scoring import score, score_constant, score_output
+from fedbucket.learners.neural.checks.examples import training_data
+from fedbucket.learners.neural.checks.preflight import check_lost_state
+from fedbucket.learners.neural.checks.round_time import RoundTimer
+from fedbucket.learners.neural.checks.row_independence import (
     POSITIONAL_SPLIT,
     find_dependence,
 )
-from fedbucket.learners.neural.scoring import score, score_constant, score_output
+from fedbucket.learners.neural.local_training import LocalTraining
+from fedbucket.learners.neural.model_building import bind_base
+from fedbucket.learners.neural.privacy.batch_norm import hold_statistics
+from fedbucket.learners.neural.privacy.gradient_norms import measure_gradient_norms
+from fedbucket.learners.neural.privacy.private_training import sums_clipped_gradients
 from fedbucket.learners.neural.task import Task, first
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.learners.personalization import Personalized
+from fedbucket.learners.prediction.table_model import Predictor
+from fedbucket.learners.results.scores import ConstantScores, Scores
 from fedbucket.learners.site import Site, SiteAccess
-from fedbucket.models.table_model import Predictor
-from fedbucket.results.scores import ConstantScores, Scores
-from fedbucket.tables.columns import read_split
-from fedbucket.tables.encoding import ends
-from fedbucket.tables.fitness import refuse_unfit
-from fedbucket.tables.training_rows import read_all_rows
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import Table, TrainSettings
+from fedbucket.tables.checks.fitness import refuse_unfit
+from fedbucket.tables.rows.columns import read_split
+from fedbucket.tables.rows.encoding import ends
+from fedbucket.tables.rows.training_rows import read_all_rows
 from fedbucket.wording import sentence, series
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset, TensorDataset
 
-from fedbucket.exchange.settings import Table
-from fedbucket.tables.encoding import ends, read_rows, width
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.encoding import ends, read_rows, width
 
 TABLE: Table  # the agreed [table], which is there before this file is run
 

@@ -28,17 +28,17 @@ from torch.nn import Module
 from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset, Subset
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.visible import visible
 from fedbucket.learners.built_in import BUILT_IN
-from fedbucket.learners.neural.classes import LABELS, align_classes, default_loss, tally_rows
+from fedbucket.learners.neural.data.classes import LABELS, align_classes, default_loss, tally_rows
+from fedbucket.learners.neural.data.structures import list_leaves
 from fedbucket.learners.neural.keras_models import has_keras_layers, new_keras_session
-from fedbucket.learners.neural.structures import list_leaves
 from fedbucket.learners.neural.tensor_digests import describe_unsupported
 from fedbucket.learners.tasks.child_processes import ImportedTask, record_import, share_with_children
 from fedbucket.learners.tasks.code import blame_task, read_task
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.visible import visible
 
 _DEFAULT_LOSS = "cross entropy, the loss of a task without loss(output, target),"
 _MOST_SHOWN = 4  # parts of an example; a list of a thousand is one thing

@@ -10,7 +10,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.weights import layout
 
 _PIECE = 2**18  # elements: a megabyte of float32
 _STORED_AS = {

@@ -13,21 +13,21 @@ from torch.utils.data import BatchSampler, DataLoader, Dataset, RandomSampler, T
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpoint, Checkpointer
 from fedbucket.client.privacy.noise import Source
-from fedbucket.exchange.settings import TrainSettings
 from fedbucket.learners.neural.accumulation import accumulate_gradient, densify_gradients, use_precision
-from fedbucket.learners.neural.collation import compute_loss, load_batches, tensors_of_task
-from fedbucket.learners.neural.correct_count import count_correct as count_correct
-from fedbucket.learners.neural.evaluation import evaluate as evaluate
-from fedbucket.learners.neural.evaluation import predictions as predictions
+from fedbucket.learners.neural.assessment.evaluation import evaluate as evaluate
+from fedbucket.learners.neural.assessment.evaluation import predictions as predictions
+from fedbucket.learners.neural.data.collation import compute_loss, load_batches, tensors_of_task
+from fedbucket.learners.neural.data.row_loading import lazy_rows as lazy_rows
+from fedbucket.learners.neural.data.row_loading import stacked as stacked
 from fedbucket.learners.neural.generators import TWISTER_WORDS, seed_numpy_and_python
 from fedbucket.learners.neural.optimizer import LocalOptimizer
 from fedbucket.learners.neural.per_example.supported_layers import start_training
-from fedbucket.learners.neural.row_loading import lazy_rows as lazy_rows
-from fedbucket.learners.neural.row_loading import stacked as stacked
+from fedbucket.learners.neural.privacy.correct_count import count_correct as count_correct
 from fedbucket.learners.neural.snapshots import resume, snapshot, tensors_of
 from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.torch_internals import is_batch_norm
 from fedbucket.learners.tasks.code import derive_seed as derive_seed
+from fedbucket.protocol.settings import TrainSettings
 
 
 def fit(

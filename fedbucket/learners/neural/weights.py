@@ -10,14 +10,14 @@ import torch
 from numpy.typing import NDArray
 from torch.nn import Module
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.public import BASE
-from fedbucket.exchange.visible import visible
-from fedbucket.exchange.weights import layout
-from fedbucket.learners.neural.batch_norm import apply_recorded_conversion
-from fedbucket.learners.neural.derived_buffers import list_spectral_vectors, refresh_buffers
 from fedbucket.learners.neural.frozen_weights import frozen, refuse_other_base
+from fedbucket.learners.neural.privacy.batch_norm import apply_recorded_conversion
+from fedbucket.learners.neural.privacy.derived_buffers import list_spectral_vectors, refresh_buffers
 from fedbucket.learners.neural.tensor_digests import has_values
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.public import BASE
+from fedbucket.protocol.visible import visible
+from fedbucket.protocol.weights import layout
 
 _MOST_NAMED = 4  # tensors in a message
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD
+from fedbucket.protocol.settings.tables.models import MODELS, NEWEST_METHOD
 
 MECHANISM = "ornstein-uhlenbeck"
 DELTA = 1e-5

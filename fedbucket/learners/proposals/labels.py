@@ -2,11 +2,11 @@
 
 from collections.abc import Collection
 
-from fedbucket.exchange.errors import RequestError
-from fedbucket.exchange.settings import Numeric, Table
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.learners.proposals.schema import build_table, with_event
-from fedbucket.tables.normalising import match_name
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.settings import Numeric, Table
+from fedbucket.tables.formats.normalising import match_name
 from fedbucket.wording import some
 
 _SHOWN = 10  # columns in an error

@@ -6,11 +6,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Self
 
-from fedbucket.exchange.errors import RequestError, SettingsError
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.settings.amounts import admits_only_positive
-from fedbucket.exchange.settings.models import MODELS, NEWEST_METHOD, NEWEST_SOLVER, SECTIONS
 from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.proposals.defaults import ADDITIONS
 from fedbucket.learners.proposals.options import FindModel, Option
@@ -22,11 +17,16 @@ from fedbucket.learners.proposals.prediction_notices import (
 )
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, find_column, retarget
-from fedbucket.tables.normalising import match_name
-from fedbucket.tables.proposal import Proposal, propose
-from fedbucket.tables.sites import Sites
-from fedbucket.tables.target_shapes import explain_log_link, is_amount_with_refunds
-from fedbucket.tables.value_counts import count_numbers
+from fedbucket.protocol.errors import RequestError, SettingsError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.tables.amounts import admits_only_positive
+from fedbucket.protocol.settings.tables.models import MODELS, NEWEST_METHOD, NEWEST_SOLVER, SECTIONS
+from fedbucket.tables.formats.normalising import match_name
+from fedbucket.tables.schema.proposal import Proposal, propose
+from fedbucket.tables.schema.sites import Sites
+from fedbucket.tables.schema.target_shapes import explain_log_link, is_amount_with_refunds
+from fedbucket.tables.schema.value_counts import count_numbers
 from fedbucket.wording import some
 
 DEFAULT_MODEL = "additive"

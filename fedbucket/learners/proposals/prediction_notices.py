@@ -3,16 +3,16 @@
 import shlex
 from collections.abc import Collection, Iterator
 
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Category, Date, Numeric, Table
 from fedbucket.learners.proposals.request import Scope
-from fedbucket.tables.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
-from fedbucket.tables.codes import find_numeric_codes
-from fedbucket.tables.column_kinds import MANY_CODES
-from fedbucket.tables.proposal import FEWEST_PERSONS, Proposal
-from fedbucket.tables.sites import Sites
-from fedbucket.tables.target_shapes import has_dominant_outliers
-from fedbucket.tables.value_counts import count_numbers
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
+from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
+from fedbucket.tables.schema.codes import find_numeric_codes
+from fedbucket.tables.schema.column_kinds import MANY_CODES
+from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal
+from fedbucket.tables.schema.sites import Sites
+from fedbucket.tables.schema.target_shapes import has_dominant_outliers
+from fedbucket.tables.schema.value_counts import count_numbers
 from fedbucket.wording import series
 
 

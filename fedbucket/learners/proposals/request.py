@@ -7,15 +7,15 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Self
 
-from fedbucket.exchange.errors import RequestError
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import FederationSettings, Table
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.proposals.options import FindModel, Option
-from fedbucket.tables.column_options import match_leading_name, split_level
-from fedbucket.tables.normalising import match_name
-from fedbucket.tables.proposal import Proposal
-from fedbucket.tables.sites import Sites
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.tables.formats.normalising import match_name
+from fedbucket.tables.schema.column_options import match_leading_name, split_level
+from fedbucket.tables.schema.proposal import Proposal
+from fedbucket.tables.schema.sites import Sites
 
 
 @dataclass(frozen=True)

@@ -3,12 +3,12 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fedbucket.exchange.errors import RequestError, SettingsError
-from fedbucket.exchange.settings import Category, Table, validate
-from fedbucket.exchange.settings.models import SECTIONS, allows_section
 from fedbucket.learners.proposals.defaults import ADDITIONS, TARGET_SETTINGS
-from fedbucket.tables.levels import put_last
-from fedbucket.tables.normalising import level_key, match_name
+from fedbucket.protocol.errors import RequestError, SettingsError
+from fedbucket.protocol.settings import Category, Table, validate
+from fedbucket.protocol.settings.tables.models import SECTIONS, allows_section
+from fedbucket.tables.formats.normalising import level_key, match_name
+from fedbucket.tables.schema.levels import put_last
 
 _SOURCE = "the proposed [table]"
 _SCOPE_FIELDS = ("model", "target", "person", "noun", "pairs", "link", "exposure_column")

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Collection
 
-from fedbucket.exchange.errors import RequestError
-from fedbucket.tables.normalising import match_name
+from fedbucket.protocol.errors import RequestError
+from fedbucket.tables.formats.normalising import match_name
 
 NO_FORMULA = (
     "formulas are not supported: name the outcome with --target and the columns with --input. "

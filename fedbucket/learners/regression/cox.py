@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.learners.evaluation.concordance import count_concordant
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 _LOG_SPAN = 600.0  # of the relative hazards in one stratum, so that none rounds to 0
 

@@ -4,13 +4,13 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.sums import SumRound
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.status import Status, model_tensors
 from fedbucket.learners.sums.learner import State, SumLearner, Total
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.sums import SumRound
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 
 class CurveLearner(SumLearner):

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import Category, Date, Numeric, Table
-from fedbucket.exchange.settings.regression import source_column
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.ranges import within_agreed_range
-from fedbucket.tables.columns import Columns, Parsed
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
+from fedbucket.protocol.settings.tables.regression import source_column
+from fedbucket.tables.rows.columns import Columns, Parsed
+from fedbucket.tables.rows.encoding import Floats
 
 MAX_TERMS = 200  # a round's sum grows with their square
 _LARGEST = 1e12  # of a standardised value, so that products stay finite

@@ -5,13 +5,13 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from fedbucket.learners.prediction.coefficients import Coefficient, CurvePoint, Estimates, Ratio, list_some
 from fedbucket.learners.regression.life_table import Z95, LifeTable
 from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.regression.notes import list_notes
+from fedbucket.learners.regression.output.notes import list_notes
 from fedbucket.learners.regression.site_estimates import estimate_by_site
 from fedbucket.learners.regression.status import USABLE, Status, Withheld
 from fedbucket.learners.sums.row_flow import read_flow
-from fedbucket.models.coefficients import Coefficient, CurvePoint, Estimates, Ratio, list_some
 
 _RATIOS: dict[str | None, Ratio] = {"binomial": "odds ratio", "poisson": "rate ratio", None: "hazard ratio"}
 

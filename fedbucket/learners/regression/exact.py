@@ -12,9 +12,6 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.settings.regression import WITHHOLDING_VERSION
-from fedbucket.exchange.settings.regression_entries import MOMENT_ROUNDS
-from fedbucket.exchange.sums import FIT, SumRound
 from fedbucket.learners.regression import families
 from fedbucket.learners.regression.cox import partial_likelihood
 from fedbucket.learners.regression.design import SITE, Design, pack_symmetric, packed_size, unpack_symmetric
@@ -22,8 +19,11 @@ from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.status import Status, Withheld, model_tensors
 from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
 from fedbucket.learners.sums.wide_sums import DIGITS, narrow, widen
-from fedbucket.tables.columns import Columns, Split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings.tables.regression import WITHHOLDING_VERSION
+from fedbucket.protocol.settings.tables.regression_entries import MOMENT_ROUNDS
+from fedbucket.protocol.sums import FIT, SumRound
+from fedbucket.tables.rows.columns import Columns, Split
+from fedbucket.tables.rows.encoding import Floats
 
 OUTCOME_VARIES = "\0varies"
 """A column that marks a block of a site whose outcomes differ, even if those in the block do not."""

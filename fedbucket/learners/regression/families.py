@@ -4,11 +4,11 @@ import math
 
 import numpy as np
 
-from fedbucket.exchange.settings.regression import Family
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.sums.learner import State
-from fedbucket.tables.columns import Parsed
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings.tables.regression import Family
+from fedbucket.tables.rows.columns import Parsed
+from fedbucket.tables.rows.encoding import Floats
 
 LARGEST_LOG = 40.0  # of a mean or a hazard
 

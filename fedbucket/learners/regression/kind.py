@@ -6,33 +6,33 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.settings import Category, Table
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.sums import State
 from fedbucket.learners.kind import Description
+from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.exact import OUTCOME_VARIES
 from fedbucket.learners.regression.families import response_of
-from fedbucket.learners.regression.forecast import forecast_regression
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.regression.notes import METHOD_NAMES, SITE_DISCLOSURE, describe_own_fits
-from fedbucket.learners.regression.presentation import present_regression
+from fedbucket.learners.regression.output.notes import METHOD_NAMES, SITE_DISCLOSURE, describe_own_fits
+from fedbucket.learners.regression.output.presentation import present_regression
+from fedbucket.learners.regression.planning.forecast import forecast_regression
+from fedbucket.learners.regression.planning.time_grid import warn_of_event_times
 from fedbucket.learners.regression.table_model import load_regression
-from fedbucket.learners.regression.time_grid import warn_of_event_times
+from fedbucket.learners.results.intervals import Estimate
+from fedbucket.learners.results.privacy import NOISED_SITE_DISCLOSURE
+from fedbucket.learners.results.study import StudyResult
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import Study, SumLearner
 from fedbucket.learners.sums.min_rows import SplitBy
 from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.sums.row_flow import read_flow
-from fedbucket.models.table_model import TableModel
-from fedbucket.results.intervals import Estimate
-from fedbucket.results.privacy import NOISED_SITE_DISCLOSURE
-from fedbucket.results.study import StudyResult
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 if TYPE_CHECKING:
     from fedbucket.learners.sums.site import SumSite

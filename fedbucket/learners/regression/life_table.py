@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category, Table
 from fedbucket.learners.sums.learner import State, Total
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 Z95 = 1.959963984540054
 _SIGNIFICANT = 5.0  # standard deviations of noise that the rows at risk must exceed

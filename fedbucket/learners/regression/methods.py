@@ -1,8 +1,8 @@
 """Which method fits a regression study."""
 
-from fedbucket.learners.regression.clipped import ClippedLearner
 from fedbucket.learners.regression.curves import CurveLearner
 from fedbucket.learners.regression.exact import ExactLearner
+from fedbucket.learners.regression.private_fit.clipped import ClippedLearner
 from fedbucket.learners.sums.learner import Study, SumLearner
 from fedbucket.learners.superseded.weighted_regression import PrivateLearner
 

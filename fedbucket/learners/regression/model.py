@@ -8,16 +8,16 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.settings import Table
 from fedbucket.learners.regression import families
-from fedbucket.learners.regression.clipped_newton import FitScale, LateTally
 from fedbucket.learners.regression.cox import baseline_hazard
 from fedbucket.learners.regression.design import SITE, Design
+from fedbucket.learners.regression.private_fit.clipped_newton import FitScale, LateTally
 from fedbucket.learners.regression.status import Status, Withheld
 from fedbucket.learners.sums.learner import State
-from fedbucket.tables.columns import Columns, Parsed
-from fedbucket.tables.encoding import Floats, ends
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns, Parsed
+from fedbucket.tables.rows.encoding import Floats, ends
 
 # Shares of `_explain_by_sites`: from which an interval is withheld, and from which site is why it was withheld.
 _INSEPARABLE, _NEARLY_INSEPARABLE = 0.99, 0.95

@@ -4,18 +4,18 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.records import Metrics
 from fedbucket.learners.evaluation.table_metrics import measure
+from fedbucket.learners.prediction.table_model import Predictor
 from fedbucket.learners.regression.cox import concordance
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.families import response_of
-from fedbucket.learners.regression.forecast import measure_event_rate
 from fedbucket.learners.regression.model import RegressionModel
+from fedbucket.learners.regression.planning.forecast import measure_event_rate
+from fedbucket.learners.results.scores import Scores
 from fedbucket.learners.sums.site import SumSite
-from fedbucket.models.table_model import Predictor
-from fedbucket.results.scores import Scores
-from fedbucket.tables.columns import Columns
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.records import Metrics
+from fedbucket.tables.rows.columns import Columns
 
 
 class RegressionSite(SumSite):

@@ -3,10 +3,10 @@
 import math
 from collections.abc import Iterator
 
+from fedbucket.learners.prediction.coefficients import SiteEstimate
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.status import Status, Withheld
 from fedbucket.learners.sums.per_site import list_sites, read_sites
-from fedbucket.models.coefficients import SiteEstimate
 
 _SETTLED = 1e-3  # the last standardised step of a term whose estimate stands while another term diverges
 _LARGEST_ERROR = 5.0  # of such a term. A larger one has lost its information with the separated rows

@@ -6,7 +6,7 @@ import numpy as np
 
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.life_table import LifeTable
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 
 class Status(IntEnum):

@@ -6,24 +6,24 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import InvalidTensorFile, TaskError
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.notices import Notice
+from fedbucket.learners.prediction.coefficients import Estimates
+from fedbucket.learners.prediction.explanation import Explanation
+from fedbucket.learners.prediction.frames import open_as_file
+from fedbucket.learners.prediction.table_model import TableModel, check_tensors
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import describe_problem, estimate
 from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.regression.notes import list_warnings
+from fedbucket.learners.regression.output.notes import list_warnings
 from fedbucket.learners.regression.status import Status, Withheld, model_tensors
-from fedbucket.models.coefficients import Estimates
-from fedbucket.models.explanation import Explanation
-from fedbucket.models.frames import open_as_file
-from fedbucket.models.table_model import TableModel, check_tensors
-from fedbucket.tables.columns import Columns, Parsed, read_split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.notices import Notice
+from fedbucket.tables.rows.columns import Columns, Parsed, read_split
+from fedbucket.tables.rows.encoding import Floats
 from fedbucket.wording import make_id
 
 if TYPE_CHECKING:
-    from fedbucket.models.onnx_graph import Graph
+    from fedbucket.learners.prediction.onnx_graph import Graph
 
 _SCALES: dict[str | None, Literal["odds", "hazard", "rate", "value"]] = {
     "binomial": "odds",

@@ -6,18 +6,18 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import Category, Table
 from fedbucket.learners.additive.baseline import fit_without_noise
 from fedbucket.learners.additive.defaults import refuse_too_wide
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.personalization import Indices, measure_loss, split_folds
+from fedbucket.learners.results.comparison import LocalModel
 from fedbucket.learners.sums.link import measure_tweedie_loss, read_offsets, without_negative_amounts
 from fedbucket.learners.trees.local_boosting import QUICK, THOROUGH, fit_boosting
 from fedbucket.learners.trees.model import BoostedTrees
-from fedbucket.results.comparison import LocalModel
-from fedbucket.tables.columns import Columns, Parsed, join_columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.rows.columns import Columns, Parsed, join_columns
+from fedbucket.tables.rows.encoding import Floats
 
 _FOLDS = 3
 _ENOUGH_ROWS = 2000  # validated ones, beyond which a further fold is not worth its time

@@ -5,22 +5,22 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Table
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.table_model import AdditiveTableModel, load_additive
+from fedbucket.learners.prediction.table_model import TableModel, check_tensors
 from fedbucket.learners.sums.link import predict_values
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.learners.trees.stored import dump_trees, read_trees
-from fedbucket.models.table_model import TableModel, check_tensors
-from fedbucket.tables.columns import Parsed
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Parsed
+from fedbucket.tables.rows.encoding import Floats
 from fedbucket.wording import make_id
 
 if TYPE_CHECKING:
-    from fedbucket.models.onnx_graph import Graph
+    from fedbucket.learners.prediction.onnx_graph import Graph
 
 WEIGHTS, _INTERCEPT = "stack.weights", "stack.intercept"
 

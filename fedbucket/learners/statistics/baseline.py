@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category, Date
+from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.statistics.baseline_cells import describe_counting
 from fedbucket.learners.statistics.consistency import (
     Count,
@@ -27,7 +27,7 @@ from fedbucket.learners.statistics.counter import Histograms
 from fedbucket.learners.statistics.estimates import Counting
 from fedbucket.learners.statistics.summaries import Figure, NumberSummary, count_rows
 from fedbucket.learners.sums.learner import State
-from fedbucket.results.intervals import Estimate
+from fedbucket.protocol.settings import Category, Date
 
 _QUARTILES = {"lower quartile": 0.25, "median": 0.5, "upper quartile": 0.75}
 

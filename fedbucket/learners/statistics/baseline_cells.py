@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from datetime import date
 from typing import Any
 
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.results.exhibits import Row, Table
-from fedbucket.results.intervals import Estimate
-from fedbucket.results.rounding import NOT_GIVEN, decimals_for, format_count, format_number, format_significant
-from fedbucket.results.stored_tables import ESTIMATE_COLUMNS, DataTable
+from fedbucket.learners.results.exhibits import Row, Table
+from fedbucket.learners.results.intervals import Estimate
+from fedbucket.learners.results.rounding import NOT_GIVEN, decimals_for, format_count, format_number, format_significant
+from fedbucket.learners.results.stored_tables import ESTIMATE_COLUMNS, DataTable
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import SPACE
 
 FOUR_FIFTHS = (

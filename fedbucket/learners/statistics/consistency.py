@@ -12,9 +12,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.learners.results.intervals import Estimate, Z, around, between, estimate_ratio
 from fedbucket.learners.statistics.summaries import is_clear
-from fedbucket.results.intervals import Estimate, Z, around, between, estimate_ratio
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 _FALSE_PRESENCE = 0.025  # the chance that a table calls any empty level present
 _MOST_SWEEPS = 2000

@@ -5,12 +5,12 @@ from abc import abstractmethod
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category
 from fedbucket.learners.statistics.summaries import NumberSummary
 from fedbucket.learners.sums.learner import State, Study, SumLearner
 from fedbucket.learners.sums.ranges import pad
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 Histograms = dict[str, tuple[Floats, Floats]]
 """By column, its edges and counts. A numeric column has k edges and k + 2 counts: below the first edge, between the

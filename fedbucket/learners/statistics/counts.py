@@ -6,12 +6,12 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.exchange.sums import FIT, State, SumRound, Total
+from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.stored_tables import ResultTable
 from fedbucket.learners.sums.learner import SumLearner
-from fedbucket.results.intervals import Estimate, around
-from fedbucket.results.stored_tables import ResultTable
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.sums import FIT, State, SumRound, Total
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 ALL_SITES = "all sites"
 _COUNTED = "counts.units"  # the rows, or the protected persons; the sd of its noise; the persons without privacy

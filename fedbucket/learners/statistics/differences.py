@@ -2,8 +2,8 @@
 
 import math
 
+from fedbucket.learners.results.stored_tables import DataTable
 from fedbucket.learners.statistics.baseline_cells import UNNAMED, Baseline
-from fedbucket.results.stored_tables import DataTable
 
 Differences = dict[tuple[str, str, str], float | None]
 """By a line's column, statistic and level: the second group less the first; None if neither group varies."""

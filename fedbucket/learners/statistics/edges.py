@@ -4,9 +4,9 @@ import math
 
 import numpy as np
 
-from fedbucket.exchange.settings import Date, Numeric
 from fedbucket.learners.sums.distribution import Distribution, round_between
-from fedbucket.tables.encoding import Floats, ends
+from fedbucket.protocol.settings import Date, Numeric
+from fedbucket.tables.rows.encoding import Floats, ends
 
 BINS = 10
 EQUAL_EDGES = 2 * BINS + 3  # the most that round numbers can need

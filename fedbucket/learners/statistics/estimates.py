@@ -18,20 +18,20 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import Category, Date, FederationSettings, Guarantee, Numeric, Table, validate
-from fedbucket.exchange.settings.cohort import Baseline
-from fedbucket.exchange.settings.table import NEWEST_METHOD
+from fedbucket.learners.results.intervals import Estimate, around
 from fedbucket.learners.statistics.counter import HistogramLearner
 from fedbucket.learners.statistics.exact import ExactStatisticsLearner
 from fedbucket.learners.statistics.methods import choose_learner, split_fixed_bins
 from fedbucket.learners.statistics.missing_levels import add_missing_levels
 from fedbucket.learners.statistics.summaries import BinnedColumn, Figure, NumberSummary
 from fedbucket.learners.sums.learner import State, study_of
-from fedbucket.results.intervals import Estimate, around
-from fedbucket.tables.encoding import Floats
-from fedbucket.tables.proposal import FEWEST_PERSONS
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import Category, Date, FederationSettings, Guarantee, Numeric, Table, validate
+from fedbucket.protocol.settings.tables.cohort import Baseline
+from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
+from fedbucket.tables.rows.encoding import Floats
+from fedbucket.tables.schema.proposal import FEWEST_PERSONS
 
 _LONGEST = 40  # characters of a federation's name that are left of it in the name of its statistics
 _SURE = 4.0  # in sd of a run's noise: what its bins must hold together

@@ -11,16 +11,16 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.sums import SumRound
+from fedbucket.learners.results.intervals import around, between
 from fedbucket.learners.statistics.counter import HistogramLearner
 from fedbucket.learners.statistics.edges import EQUAL_EDGES, agreed_edges, round_edges
 from fedbucket.learners.statistics.order_statistics import WIDEST, cut_bracket, narrow_bracket, read_bracket
 from fedbucket.learners.statistics.summaries import NO_ROWS, QUANTILES, Figure, NumberSummary
 from fedbucket.learners.sums.learner import State, Study, Total
 from fedbucket.learners.sums.wide_sums import DIGITS, narrow, widen
-from fedbucket.results.intervals import around, between
-from fedbucket.tables.columns import Columns, Split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.sums import SumRound
+from fedbucket.tables.rows.columns import Columns, Split
+from fedbucket.tables.rows.encoding import Floats
 
 _COMFORTABLE_SIZE = 2**17  # elements of a sum; wide tables get fewer parts to stay near it
 _PARTS = (64, 512)  # five rounds then give five to nine digits

@@ -3,13 +3,13 @@
 import math
 from collections.abc import Iterator
 
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import FederationSettings, Table
+from fedbucket.learners.results.intervals import Z
+from fedbucket.learners.results.rounding import format_margin
 from fedbucket.learners.statistics.methods import choose_learner
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import study_of
-from fedbucket.results.intervals import Z
-from fedbucket.results.rounding import format_margin
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings, Table
 
 _WIDE = 10.0  # percentage points
 _SMALL_GROUP = 0.1  # share of the rows. The groups' sizes are not known beforehand

@@ -3,9 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fedbucket.exchange.settings import Category
-from fedbucket.exchange.stores import Store
 from fedbucket.learners.kind import Description
+from fedbucket.learners.results.study import StudyResult
 from fedbucket.learners.statistics.counts import ALL_SITES, CountsLearner, describe_counts, read_count, read_persons
 from fedbucket.learners.statistics.forecast import forecast_margins
 from fedbucket.learners.statistics.methods import choose_learner
@@ -15,7 +14,8 @@ from fedbucket.learners.sums.learner import Study, SumLearner
 from fedbucket.learners.sums.min_rows import SplitBy, list_numbers
 from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.sums.report_kind import ReportKind
-from fedbucket.results.study import StudyResult
+from fedbucket.protocol.settings import Category
+from fedbucket.protocol.stores import Store
 
 
 class StatisticsKind(ReportKind):

@@ -5,15 +5,15 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.sums import SumRound
 from fedbucket.learners.statistics.counter import HistogramLearner, Histograms
 from fedbucket.learners.statistics.edges import BINS, EQUAL_EDGES, agreed_edges, round_edges, split_full_bins
 from fedbucket.learners.statistics.summaries import BinnedColumn, MeasuredSum, NumberSummary, count_rows
 from fedbucket.learners.sums.distribution import Distribution
 from fedbucket.learners.sums.learner import State, Study, Total
 from fedbucket.learners.sums.ranges import RangeFinder
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.sums import SumRound
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 _MOST_EDGES = 63
 _FEWEST_BINS = 4

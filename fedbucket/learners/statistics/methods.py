@@ -1,12 +1,12 @@
 """Which learner a statistics study has."""
 
-from fedbucket.exchange.settings import Table
 from fedbucket.learners.statistics.counter import HistogramLearner
 from fedbucket.learners.statistics.exact import ExactStatisticsLearner
 from fedbucket.learners.statistics.learner import StatisticsLearner
 from fedbucket.learners.sums.learner import Study
 from fedbucket.learners.superseded.fixed_histograms import bins
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.encoding import Floats
 
 
 def choose_learner(study: Study) -> HistogramLearner:

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fedbucket.exchange.settings.cohort import MAX_GROUPS
-from fedbucket.exchange.settings.models import SECTIONS
+from fedbucket.protocol.settings.tables.cohort import MAX_GROUPS
+from fedbucket.protocol.settings.tables.models import SECTIONS
 
 
 def add_missing_levels(table: Mapping[str, Any]) -> dict[str, Any]:

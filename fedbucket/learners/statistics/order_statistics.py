@@ -6,9 +6,9 @@ column and however far its outliers lie.
 
 import numpy as np
 
+from fedbucket.learners.results.intervals import Estimate, between
 from fedbucket.learners.sums.distribution import round_between
-from fedbucket.results.intervals import Estimate, between
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 WIDEST = 1e100  # the first bracket reaches from its negative to it
 

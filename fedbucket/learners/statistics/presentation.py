@@ -5,18 +5,10 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.learners.statistics.baseline_cells import FOUR_FIFTHS, Baseline, describe_counting, format_end
-from fedbucket.learners.statistics.consistency import project_counts
-from fedbucket.learners.statistics.counts import ALL_SITES
-from fedbucket.learners.statistics.differences import list_data
-from fedbucket.learners.statistics.table_one import TableOne
-from fedbucket.results.exhibits import Axis, Exhibit, Mark, Row, Table
-from fedbucket.results.intervals import Estimate, around, between
-from fedbucket.results.names import Names, name_level
-from fedbucket.results.rounding import (
+from fedbucket.learners.results.exhibits import Axis, Exhibit, Mark, Row, Table
+from fedbucket.learners.results.intervals import Estimate, around, between
+from fedbucket.learners.results.names import Names, name_level
+from fedbucket.learners.results.rounding import (
     NOT_GIVEN,
     describe_count,
     format_count,
@@ -24,8 +16,16 @@ from fedbucket.results.rounding import (
     format_percent,
     margin_of,
 )
-from fedbucket.results.stored_tables import parse_field, tables_in, tabulate_estimates
-from fedbucket.results.study import Answer, StudyResult
+from fedbucket.learners.results.stored_tables import parse_field, tables_in, tabulate_estimates
+from fedbucket.learners.results.study import Answer, StudyResult
+from fedbucket.learners.statistics.baseline_cells import FOUR_FIFTHS, Baseline, describe_counting, format_end
+from fedbucket.learners.statistics.consistency import project_counts
+from fedbucket.learners.statistics.counts import ALL_SITES
+from fedbucket.learners.statistics.differences import list_data
+from fedbucket.learners.statistics.table_one import TableOne
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import SPACE, count, sentence, series, some
 
 _MOST_BINS = 20  # of a histogram that also lists the bins which hold little but noise

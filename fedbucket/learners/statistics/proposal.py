@@ -6,18 +6,18 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Self
 
-from fedbucket.exchange.errors import RequestError
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.settings.models import COUNTS_EPSILON, NEWEST_METHOD, STATISTICS_EPSILON
 from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, change_model
 from fedbucket.learners.statistics.missing_levels import add_missing_levels
-from fedbucket.tables.normalising import match_name
-from fedbucket.tables.persons import find_persons
-from fedbucket.tables.proposal import Proposal, propose
-from fedbucket.tables.sites import Sites
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.tables.models import COUNTS_EPSILON, NEWEST_METHOD, STATISTICS_EPSILON
+from fedbucket.tables.formats.normalising import match_name
+from fedbucket.tables.schema.persons import find_persons
+from fedbucket.tables.schema.proposal import Proposal, propose
+from fedbucket.tables.schema.sites import Sites
 
 
 @dataclass(frozen=True)

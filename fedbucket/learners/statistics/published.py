@@ -2,22 +2,22 @@
 
 from typing import Any
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.model_file import SUM_DIGEST
-from fedbucket.exchange.public import starting_clients
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.settings.cohort import describe_criteria
-from fedbucket.exchange.statement import privacy_statement
-from fedbucket.exchange.stores import ANY_SIZE, Store
-from fedbucket.exchange.sums import State
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.flow_results import read_absences
+from fedbucket.learners.results.intervals import Estimate, around
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.counts import describe_counts
 from fedbucket.learners.statistics.estimates import Counting, Histogram, histograms
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.per_site import read_sites
-from fedbucket.results.intervals import Estimate, around
+from fedbucket.protocol import keys
+from fedbucket.protocol.model_file import SUM_DIGEST
+from fedbucket.protocol.privacy.statement import privacy_statement
+from fedbucket.protocol.public import starting_clients
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.protocol.sums import State
+from fedbucket.protocol.weights import layout
 
 
 def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | None = None) -> dict[str, Any] | None:

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedbucket.learners.results.intervals import Estimate, Z, around, between, estimate_ratio
 from fedbucket.learners.statistics.edges import NARROW
-from fedbucket.results.intervals import Estimate, Z, around, between, estimate_ratio
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 Figure = Estimate | str
 """An estimate, or the reason why it is withheld."""

@@ -5,12 +5,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from fedbucket.learners.statistics.baseline_cells import UNNAMED, Baseline, Cell, Line, describe_counting
-from fedbucket.learners.statistics.differences import Differences, find_compared_groups, standardise_differences
-from fedbucket.results.exhibits import Axis, DotPlot, Figure, Mark, Row, Table
-from fedbucket.results.intervals import Estimate
-from fedbucket.results.names import Names
-from fedbucket.results.rounding import (
+from fedbucket.learners.results.exhibits import Axis, DotPlot, Figure, Mark, Row, Table
+from fedbucket.learners.results.intervals import Estimate
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.rounding import (
     NOT_GIVEN,
     decimals_for,
     format_by_margin,
@@ -21,6 +19,8 @@ from fedbucket.results.rounding import (
     margin_of,
     round_count,
 )
+from fedbucket.learners.statistics.baseline_cells import UNNAMED, Baseline, Cell, Line, describe_counting
+from fedbucket.learners.statistics.differences import Differences, find_compared_groups, standardise_differences
 from fedbucket.wording import SPACE
 
 _QUARTILES = ("median", "lower quartile", "upper quartile")

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 _ENTER, _LEAVE = 0.01, 0.3  # prior probability that the next bin of a grid starts, or ends, a run of occupied bins
 _ZERO_PRIOR = 0.25  # that a column has exact zeros, which need no occupied neighbour

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from fedbucket.exchange.notices import Notice, list_warning_texts
+from fedbucket.protocol.notices import Notice, list_warning_texts
 
 
 class Forecast(NamedTuple):

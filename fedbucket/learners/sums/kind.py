@@ -9,32 +9,32 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import InvalidTensorFile, SettingsError
-from fedbucket.exchange.model_file import TableModelFile, model_file, read_model_file
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.public import open_model
-from fedbucket.exchange.settings import FederationSettings, Table
-from fedbucket.exchange.stores import ANY_SIZE, Store
-from fedbucket.exchange.sums import State, SumRound, Total
-from fedbucket.exchange.weights.file import Piece, read_all
 from fedbucket.learners.built_in import BUILT_IN, task_mismatch
 from fedbucket.learners.evaluation.presentation import present_prediction
 from fedbucket.learners.flow_results import describe_flow, read_absences
 from fedbucket.learners.kind import Description, ModelKind
+from fedbucket.learners.prediction.table_model import Predictor, TableModel, check_tensors
+from fedbucket.learners.results.flow import list_columns
+from fedbucket.learners.results.intervals import Estimate
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.study import StudyResult
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import FITTED_ROUNDS, Study, SumLearner, run_in_memory, study_of
 from fedbucket.learners.sums.min_rows import SplitBy, list_numbers
 from fedbucket.learners.sums.per_site import PerSiteLearner, read_sites
 from fedbucket.learners.sums.row_changes import have_rows_changed
 from fedbucket.learners.sums.row_flow import FlowCountingLearner, read_flow
-from fedbucket.models.table_model import Predictor, TableModel, check_tensors
-from fedbucket.results.flow import list_columns
-from fedbucket.results.intervals import Estimate
-from fedbucket.results.names import Names
-from fedbucket.results.study import StudyResult
-from fedbucket.tables.columns import Columns, Split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import InvalidTensorFile, SettingsError
+from fedbucket.protocol.model_file import TableModelFile, model_file, read_model_file
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.public import open_model
+from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.protocol.sums import State, SumRound, Total
+from fedbucket.protocol.weights.file import Piece, read_all
+from fedbucket.tables.rows.columns import Columns, Split
+from fedbucket.tables.rows.encoding import Floats
 from fedbucket.wording import ranges, series
 
 if TYPE_CHECKING:

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedbucket.exchange.errors import InvalidTensorFile
-from fedbucket.exchange.masking.numbers import client_noise_sd
-from fedbucket.exchange.settings import FederationSettings, Table
-from fedbucket.exchange.settings.pairs import count_pair_rounds
-from fedbucket.exchange.sums import State, SumRound, Total
-from fedbucket.tables.columns import Columns, Split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.masking.numbers import client_noise_sd
+from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.settings.tables.pairs import count_pair_rounds
+from fedbucket.protocol.sums import State, SumRound, Total
+from fedbucket.tables.rows.columns import Columns, Split
+from fedbucket.tables.rows.encoding import Floats
 
 __all__ = ["State", "Study", "SumLearner", "Total", "run_in_memory", "study_of"]
 

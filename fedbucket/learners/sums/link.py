@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedbucket.exchange.settings import Table
-from fedbucket.tables.columns import Columns, Parsed
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns, Parsed
+from fedbucket.tables.rows.encoding import Floats
 
 LARGEST_LOG = 200.0  # of a prediction, so that sums and squares of predictions stay finite
 

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.settings.table import Column
-from fedbucket.tables.columns import Columns
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.tables.table import Column
+from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import count
 
 MOST_FOR_A_TERM = 20

@@ -7,11 +7,11 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.sums import State, SumRound, Total
 from fedbucket.learners.sums.learner import SumLearner
-from fedbucket.tables.columns import Columns, Split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.sums import State, SumRound, Total
+from fedbucket.tables.rows.columns import Columns, Split
+from fedbucket.tables.rows.encoding import Floats
 
 SHARED = "pinned."  # starts the names of tensors that never change, and so are not copied for each site
 

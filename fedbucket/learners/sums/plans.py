@@ -3,14 +3,14 @@
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, cast
 
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import FedAvg, FederationSettings, MetricsSettings, StopSettings, TrainSettings
-from fedbucket.exchange.settings.federation import UNUSED_RATE
-from fedbucket.exchange.settings.models import NEWEST_METHOD, NEWEST_SOLVER
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import Study, SumLearner
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FedAvg, FederationSettings, MetricsSettings, StopSettings, TrainSettings
+from fedbucket.protocol.settings.federation import UNUSED_RATE
+from fedbucket.protocol.settings.tables.models import NEWEST_METHOD, NEWEST_SOLVER
 from fedbucket.wording import series
 
 if TYPE_CHECKING:

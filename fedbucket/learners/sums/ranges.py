@@ -10,12 +10,12 @@ from datetime import date
 
 import numpy as np
 
-from fedbucket.exchange.settings import Date, Numeric
-from fedbucket.exchange.settings.table import RANGE_ROUNDS
 from fedbucket.learners.sums.distribution import MOST_NEW_CELLS, Distribution, from_grid
 from fedbucket.learners.sums.learner import State, Study, Total
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats, ends
+from fedbucket.protocol.settings import Date, Numeric
+from fedbucket.protocol.settings.tables.table import RANGE_ROUNDS
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats, ends
 
 GRID_SHARE = 0.45  # of the budget of all range rounds: an error in the first histogram cannot be repaired later
 TARGET_WEIGHT = 2.0  # the target sets the model's intercept and scale, so its counts get less noise than an input's

@@ -2,16 +2,16 @@
 
 from typing import ClassVar
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.model_file import SUM_DIGEST, TableModelFile
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.public import open_model
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.sums import State
+from fedbucket.learners.prediction.table_model import Predictor, TableModel
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.per_site import describe_disclosure
-from fedbucket.models.table_model import Predictor, TableModel
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.model_file import SUM_DIGEST, TableModelFile
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.public import open_model
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.sums import State
 
 
 class ReportKind(SumKind):

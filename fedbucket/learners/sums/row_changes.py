@@ -5,13 +5,13 @@ from contextlib import suppress
 
 import numpy as np
 
-from fedbucket.exchange.absences import purpose_of
-from fedbucket.exchange.errors import NotFound
-from fedbucket.exchange.public import open_model
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.sums import State, SumRound
-from fedbucket.exchange.weights.file import Piece, read_all
 from fedbucket.learners.sums.row_flow import FATES, FLOW, FLOW_COVERAGE
+from fedbucket.protocol.absences import purpose_of
+from fedbucket.protocol.errors import NotFound
+from fedbucket.protocol.public import open_model
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.sums import State, SumRound
+from fedbucket.protocol.weights.file import Piece, read_all
 
 _CLEAR = 6.0  # standard deviations of noise
 _ROUNDING = 0.5  # rows

@@ -18,13 +18,13 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.absences import purpose_of
-from fedbucket.exchange.sums import State, SumRound, Total
+from fedbucket.learners.results.intervals import Estimate, around
 from fedbucket.learners.sums.learner import ROW_NORM, SumLearner
-from fedbucket.results.intervals import Estimate, around
-from fedbucket.tables.columns import Columns, Split
-from fedbucket.tables.encoding import Floats
-from fedbucket.tables.left_out import LeftOut
+from fedbucket.protocol.absences import purpose_of
+from fedbucket.protocol.sums import State, SumRound, Total
+from fedbucket.tables.rows.columns import Columns, Split
+from fedbucket.tables.rows.encoding import Floats
+from fedbucket.tables.rows.left_out import LeftOut
 
 FATES = (*LeftOut._fields, "incomplete", "used")
 FLOW = "flow.counts"  # shape (2, fates): the counts, and the standard deviation of their noise

@@ -4,13 +4,13 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from fedbucket.client.table_choice import describe_other_person
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import ClientSettings, FederationSettings
 from fedbucket.learners.sums.plans import learner_of
-from fedbucket.tables import limits
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.tables.blocks.size import count_rows, is_large
-from fedbucket.tables.parsing import count_rows_in_memory, refuse_too_many_rows
-from fedbucket.tables.verdict import skipping_malformed
+from fedbucket.tables.checks.verdict import skipping_malformed
+from fedbucket.tables.formats import limits
+from fedbucket.tables.rows.parsing import count_rows_in_memory, refuse_too_many_rows
 from fedbucket.wording import SPACE, series
 
 _IN_FUNCTION = "a cloud function has no disk for blocks; run the client as a job (`fedbucket client job`) instead"

@@ -13,29 +13,29 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpoint, Checkpointe
 from fedbucket.client.data import client_source
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.settings import Table, TrainSettings
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.evaluation.site_calibration import Miscalibration, find_miscalibration
 from fedbucket.learners.evaluation.table_metrics import measure, score_constant, score_outputs
 from fedbucket.learners.personalization import Indices
+from fedbucket.learners.prediction.table_model import Predictor
+from fedbucket.learners.results.scores import ConstantScores, Scores
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.learners.sums.learner import FITTED_ROUNDS
 from fedbucket.learners.sums.link import without_negative_amounts
 from fedbucket.learners.sums.min_rows import Cell, list_cells
 from fedbucket.learners.sums.table_sums import NO_USABLE_ROWS, TableSums
-from fedbucket.models.table_model import Predictor
-from fedbucket.results.scores import ConstantScores, Scores
-from fedbucket.tables import limits
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import Table, TrainSettings
+from fedbucket.protocol.weights import layout
 from fedbucket.tables.blocks.size import rows_within
 from fedbucket.tables.blocks.table import BlockRows, TableRows, open_rows
-from fedbucket.tables.columns import Columns, Split, join_columns
-from fedbucket.tables.encoding import Floats
-from fedbucket.tables.exclusions import OutcomeLosses
-from fedbucket.tables.fitness import refuse_unfit
-from fedbucket.tables.training_rows import list_training_rows
+from fedbucket.tables.checks.exclusions import OutcomeLosses
+from fedbucket.tables.checks.fitness import refuse_unfit
+from fedbucket.tables.formats import limits
+from fedbucket.tables.rows.columns import Columns, Split, join_columns
+from fedbucket.tables.rows.encoding import Floats
+from fedbucket.tables.rows.training_rows import list_training_rows
 
 if TYPE_CHECKING:
     from fedbucket.learners.sums.kind import SumKind

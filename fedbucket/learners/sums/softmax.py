@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 
 def class_probabilities(scores: Floats) -> Floats:

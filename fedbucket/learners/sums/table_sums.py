@@ -14,27 +14,27 @@ from fedbucket.client.checkpoints import Checkpoint
 from fedbucket.client.data import client_source
 from fedbucket.client.holdout_key import derive_holdout_key, derive_partition_key
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import NotFound, TaskError
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import ClientSettings, FederationSettings
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.urls import in_bucket
-from fedbucket.exchange.sums import SUM
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.built_in import BUILT_IN, task_mismatch
 from fedbucket.learners.sums.min_rows import Cell, count_persons, list_cells
 from fedbucket.learners.sums.plans import learner_of, sum_kind_of
 from fedbucket.learners.sums.scale import find_block_obstacle, judge_size
-from fedbucket.tables import limits
+from fedbucket.protocol.errors import NotFound, TaskError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.urls import in_bucket
+from fedbucket.protocol.sums import SUM
+from fedbucket.protocol.weights import layout
 from fedbucket.tables.blocks.plan import RowPlan
 from fedbucket.tables.blocks.size import is_large
 from fedbucket.tables.blocks.table import BlockRows, MemoryRows, TableRows
-from fedbucket.tables.columns import Split
-from fedbucket.tables.encoding import Floats
-from fedbucket.tables.fitness import describe_negative_amounts
-from fedbucket.tables.holdout import HELD_OUT
-from fedbucket.tables.sources import declaration_of, fingerprint
-from fedbucket.tables.verdict import has_too_many_malformed, skipping_malformed
+from fedbucket.tables.checks.fitness import describe_negative_amounts
+from fedbucket.tables.checks.verdict import has_too_many_malformed, skipping_malformed
+from fedbucket.tables.formats import limits
+from fedbucket.tables.formats.sources import declaration_of, fingerprint
+from fedbucket.tables.rows.columns import Split
+from fedbucket.tables.rows.encoding import Floats
+from fedbucket.tables.rows.holdout import HELD_OUT
 from fedbucket.wording import count
 
 log = logging.getLogger(__name__)

@@ -6,8 +6,8 @@ eight digits of 30 bits, which the clients' totals add up exactly.
 
 import numpy as np
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.errors import TaskError
+from fedbucket.tables.rows.encoding import Floats
 
 DIGITS = 8
 _BITS = 30

@@ -7,8 +7,8 @@ all rows, with the number of all declared rows as its rate, adds the rows up. Cl
 import torch
 from torch.utils.data import Dataset, TensorDataset
 
-from fedbucket.exchange.settings import Table
 from fedbucket.learners.superseded.fixed_histograms import row_bins, total
+from fedbucket.protocol.settings import Table
 
 TABLE: Table  # the agreed [table], which is there before this file is run
 

@@ -9,7 +9,6 @@ import math
 
 import numpy as np
 
-from fedbucket.exchange.settings import Table
 from fedbucket.learners.additive.fit_sums import standardize
 from fedbucket.learners.additive.model import AdditiveModel, class_probabilities
 from fedbucket.learners.additive.nodes import count_outputs
@@ -21,8 +20,9 @@ from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import RiskCounts
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.ranges import pad
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 MOMENTS = 4  # of a regression: rows, deviations from the centre, their squares, and squared errors
 

@@ -13,9 +13,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.settings import Category, Date, Numeric, Table
-from fedbucket.tables.encoding import Floats, ends, parse_level_indices, parse_values, select_held_out, select_rows
-from fedbucket.tables.parsing import read_blocks
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
+from fedbucket.tables.rows.encoding import Floats, ends, parse_level_indices, parse_values, select_held_out, select_rows
+from fedbucket.tables.rows.parsing import read_blocks
 
 COUNTS = "counts"  # what the vector is called in a model of `counting`
 _BINS = 10

@@ -11,7 +11,6 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.sums import FIT, SumRound
 from fedbucket.learners.regression import families
 from fedbucket.learners.regression.design import Design, packed_size, unpack_symmetric
 from fedbucket.learners.regression.life_table import LifeTable
@@ -19,8 +18,9 @@ from fedbucket.learners.regression.status import Status, model_tensors
 from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
 from fedbucket.learners.sums.ranges import RangeFinder
 from fedbucket.learners.superseded.weighted_sums import CAPS, GRAM_SHARE, PIECE_SCALE, TOTAL_SHARE, Parts, PrivateSums
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.sums import FIT, SumRound
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 # Shares of μ². Ranges and curves come off the top, and the others divide the rest.
 _RANGES, _CURVES = 0.1, 0.1

@@ -14,10 +14,10 @@ import numpy as np
 
 from fedbucket.learners.regression import families
 from fedbucket.learners.regression.design import pack_symmetric, packed_size
-from fedbucket.learners.regression.responses import BoundedResponses
+from fedbucket.learners.regression.private_fit.responses import BoundedResponses
 from fedbucket.learners.sums.learner import State
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 PIECE_SCALE = 0.5  # of an interval's indicator beside the whitened inputs, whose norm is about 1
 GRAM_SHARE, TOTAL_SHARE = 0.7, 0.1  # of the first round: for the Gram matrix, and for each of three totals

@@ -11,9 +11,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
-from fedbucket.exchange.settings import Table
 from fedbucket.files import private_scratch
 from fedbucket.learners.tasks.code import TaskSource
+from fedbucket.protocol.settings import Table
 
 
 class ImportedTask(NamedTuple):

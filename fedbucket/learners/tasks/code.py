@@ -13,14 +13,14 @@ from pathlib import Path
 from types import ModuleType
 from typing import Protocol
 
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import FedbucketError, TaskError
-from fedbucket.exchange.records import LARGEST_METRIC, MAX_METRIC_NAME, MAX_METRICS, Metrics
-from fedbucket.exchange.settings import FederationSettings, StopSettings, Table
-from fedbucket.exchange.task_files import MAIN_MODULE, TaskFiles, is_task, read_task_files
-from fedbucket.exchange.visible import visible
 from fedbucket.learners.tasks.import_guard import guard_folder
 from fedbucket.learners.tasks.imports import PREFIX, create_main_module
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import FedbucketError, TaskError
+from fedbucket.protocol.records import LARGEST_METRIC, MAX_METRIC_NAME, MAX_METRICS, Metrics
+from fedbucket.protocol.settings import FederationSettings, StopSettings, Table
+from fedbucket.protocol.task_files import MAIN_MODULE, TaskFiles, is_task, read_task_files
+from fedbucket.protocol.visible import visible
 
 log = logging.getLogger(__name__)
 

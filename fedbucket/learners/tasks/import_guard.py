@@ -13,7 +13,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
 
-from fedbucket.exchange.task_files import MAIN_MODULE
+from fedbucket.protocol.task_files import MAIN_MODULE
 
 PREFIX = "fedbucket_task_"
 """Begins the name of every module of a task."""

@@ -18,9 +18,9 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.task_files import MAIN_MODULE, TaskFiles
 from fedbucket.learners.tasks.import_guard import PREFIX, is_guarded, locate, refuse_import
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.task_files import MAIN_MODULE, TaskFiles
 
 __all__ = ["PREFIX", "create_main_module"]
 

@@ -6,11 +6,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import InvalidTensorFile, TaskError
-from fedbucket.exchange.model_file import PERSONALIZED
-from fedbucket.exchange.public import BASE
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.tasks.weight_file import ZIP_STARTS, open_weight_file
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError
+from fedbucket.protocol.model_file import PERSONALIZED
+from fedbucket.protocol.public import BASE
+from fedbucket.protocol.weights import layout
 
 
 def given_weights(path: Path) -> dict[str, NDArray[Any]]:

@@ -4,24 +4,24 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedbucket.exchange.errors import InvalidTensorFile, NotFound, TaskError
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.public import name_buffers, open_model
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.sums import State, SumRound, Total
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import weights_differ
 from fedbucket.learners.flow_results import describe_flow, read_absences
 from fedbucket.learners.kind import Description, ModelKind, TaskCode
+from fedbucket.learners.prediction.table_model import TableModel
+from fedbucket.learners.results.stored_notices import store_notices
+from fedbucket.learners.results.study import StudyResult
 from fedbucket.learners.tasks.initial_weights import find_adapter, given_weights, read_base
 from fedbucket.learners.tasks.method_text import describe_training
 from fedbucket.learners.tasks.normalisation import describe_treatments, read_treatments
 from fedbucket.learners.tasks.tensor_roles import list_untrained
-from fedbucket.models.table_model import TableModel
-from fedbucket.results.stored_notices import store_notices
-from fedbucket.results.study import StudyResult
+from fedbucket.protocol.errors import InvalidTensorFile, NotFound, TaskError
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.public import name_buffers, open_model
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.sums import State, SumRound, Total
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import weights_differ
 
 if TYPE_CHECKING:
     from fedbucket.learners.site import Site, SiteAccess

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from fedbucket.exchange.masking.numbers import noises
-from fedbucket.exchange.settings import TITLES, FederationSettings, TrainSettings
-from fedbucket.results.names import Names
+from fedbucket.learners.results.names import Names
+from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.settings import TITLES, FederationSettings, TrainSettings
 from fedbucket.wording import count, series, short
 
 _STRATEGIES = {

@@ -4,11 +4,11 @@ from collections.abc import Collection, Mapping
 
 import numpy as np
 
-from fedbucket.exchange.errors import NotFound
-from fedbucket.exchange.public import open_model
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.weights.file import Piece, read_all
+from fedbucket.protocol.errors import NotFound
+from fedbucket.protocol.public import open_model
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.weights.file import Piece, read_all
 from fedbucket.wording import count
 
 GROUPS = "converted_to_group_norm"

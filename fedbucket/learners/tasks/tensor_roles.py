@@ -11,8 +11,8 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import some
 
 # The running statistics of PyTorch, Keras and Haiku, and Flax's collection of them.

@@ -12,8 +12,8 @@ import numpy as np
 from numpy.lib import format as npy
 from numpy.typing import DTypeLike, NDArray
 
-from fedbucket.exchange.errors import InvalidTensorFile
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.weights import layout
 
 ZIP_STARTS = (b"PK\x03\x04", b"PK\x05\x06")  # also of what NumPy and PyTorch save; an empty zip's last
 _ONE_ARRAY, _OLD_CHECKPOINT = b"\x93NUMPY", b"\x80\x02\x8a\x0a"  # a .npy, and a .pt of before PyTorch 1.6

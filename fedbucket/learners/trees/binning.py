@@ -7,12 +7,12 @@ Values are compared as float32, like XGBoost and most other tools for trees.
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.settings import Category, Date, Numeric, Table
-from fedbucket.exchange.sums import State
 from fedbucket.learners.sums.ranges import within_agreed_range
 from fedbucket.learners.trees.schedule import LARGEST_UPLOAD, OTHER_NUMBERS
-from fedbucket.tables.columns import Parsed
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
+from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.columns import Parsed
+from fedbucket.tables.rows.encoding import Floats
 
 LARGEST = float(np.finfo(np.float32).max)
 """Pads a column's cuts. No value reaches it."""

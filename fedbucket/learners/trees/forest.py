@@ -11,9 +11,9 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.sums import State
 from fedbucket.learners.trees.schedule import SPLITS, Schedule
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.encoding import Floats
 
 Indices = NDArray[np.intp]
 LEAVES = SPLITS + 1

@@ -4,13 +4,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category, Table
-from fedbucket.exchange.sums import State
 from fedbucket.learners.trees.forest import UNUSED, Forest, pack_sides, round_increments
 from fedbucket.learners.trees.histograms import LOSSES, open_leaves, split_histograms
 from fedbucket.learners.trees.schedule import Schedule
 from fedbucket.learners.trees.splitting import Split, choose_splits
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.encoding import Floats
 
 _SPLIT_TENSORS = ("columns", "leaves", "steps", "sides", "increments", "weights", "gains")
 _AIMED_SHARE = 0.55  # of the decrease that a step's slope promises; a perfect line search achieves a half

@@ -9,14 +9,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.sums import State
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.binning import bin_rows
 from fedbucket.learners.trees.forest import LEAVES, UNUSED, Forest, Indices
 from fedbucket.learners.trees.schedule import Growth, Schedule
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 STEP = 2.0**-20
 LOSSES = 3  # numbers per set of rows: their count, their loss, and their loss before the last step

@@ -4,21 +4,21 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.sums import State, Total
 from fedbucket.learners.kind import Description
+from fedbucket.learners.prediction.table_model import TableModel
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import Study
 from fedbucket.learners.trees.learner import TreesLearner
 from fedbucket.learners.trees.model import BoostedTrees, read_schedule
 from fedbucket.learners.trees.table_model import load_trees
-from fedbucket.models.table_model import TableModel
-from fedbucket.results.names import Names
-from fedbucket.results.stored_notices import read_notices, store_notices
-from fedbucket.tables.columns import Columns, Split
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.sums import State, Total
+from fedbucket.tables.rows.columns import Columns, Split
 
 RECONSTRUCTION = Notice(
     "reconstruction",

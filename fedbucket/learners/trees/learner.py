@@ -7,11 +7,6 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.errors import SettingsError, TaskError
-from fedbucket.exchange.settings import Category
-from fedbucket.exchange.settings.model_entry import EVALUATION_ROUNDS
-from fedbucket.exchange.settings.models import BINNING_ROUNDS
-from fedbucket.exchange.sums import FIT, State, SumRound, Total
 from fedbucket.learners.evaluation.error_sums import ErrorSums
 from fedbucket.learners.evaluation.risk_sums import RiskSums
 from fedbucket.learners.sums.learner import Study, SumLearner
@@ -21,8 +16,13 @@ from fedbucket.learners.trees.growing import count_steps, grow, initial_progress
 from fedbucket.learners.trees.histograms import LOSSES, STEP, StepSums
 from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.learners.trees.schedule import Schedule
-from fedbucket.tables.columns import Columns, Split
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.errors import SettingsError, TaskError
+from fedbucket.protocol.settings import Category
+from fedbucket.protocol.settings.tables.model_entry import EVALUATION_ROUNDS
+from fedbucket.protocol.settings.tables.models import BINNING_ROUNDS
+from fedbucket.protocol.sums import FIT, State, SumRound, Total
+from fedbucket.tables.rows.columns import Columns, Split
+from fedbucket.tables.rows.encoding import Floats
 
 _MOST_ROWS = 40_000_000  # declared: beyond it, the masks' step is coarser than `STEP`
 _LARGEST_SUM = 2.0**50 * STEP  # of one client: such sums of several clients are still exact in float64

@@ -12,7 +12,6 @@ import numpy as np
 from numpy.random import Generator, default_rng  # noqa: TID251 - the caller gives the seed
 from numpy.typing import NDArray
 
-from fedbucket.exchange.settings import Category, Table
 from fedbucket.learners.personalization import measure_loss
 from fedbucket.learners.sums.link import find_balancing_shift, measure_tweedie_loss, read_offsets
 from fedbucket.learners.sums.softmax import class_probabilities
@@ -21,8 +20,9 @@ from fedbucket.learners.trees.forest import LEAVES, UNUSED, Forest, Indices, cou
 from fedbucket.learners.trees.local_growth import L2_PENALTY, BinnedRows, Division, Sample, grow_trees
 from fedbucket.learners.trees.model import BoostedTrees, count_bins
 from fedbucket.learners.trees.schedule import SPLITS
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 _MORE_TREES = 1.2  # all rows support more trees than those of a fold
 _PROGRESS = 0.002  # share of the validation loss

@@ -11,7 +11,7 @@ from numpy.random import Generator  # noqa: TID251 - the type of an argument
 from numpy.typing import NDArray
 
 from fedbucket.learners.trees.forest import LEAVES, Indices
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 L2_PENALTY = 3.0  # of a leaf's value, in units of curvature
 

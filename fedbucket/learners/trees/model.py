@@ -5,17 +5,17 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.errors import InvalidTensorFile
-from fedbucket.exchange.settings import Category, Table
-from fedbucket.exchange.sums import State
 from fedbucket.learners.sums.link import predict_values
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.binning import bin_rows
 from fedbucket.learners.trees.forest import Forest
 from fedbucket.learners.trees.growing import count_steps
 from fedbucket.learners.trees.schedule import Schedule
-from fedbucket.tables.columns import Parsed
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.columns import Parsed
+from fedbucket.tables.rows.encoding import Floats
 
 
 def read_schedule(table: Table, state: State) -> Schedule:

@@ -5,11 +5,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category
 from fedbucket.learners.trees.binning import LARGEST, bin_rows
 from fedbucket.learners.trees.forest import UNUSED
 from fedbucket.learners.trees.model import BoostedTrees
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category
+from fedbucket.tables.rows.encoding import Floats
 
 
 class Link(NamedTuple):

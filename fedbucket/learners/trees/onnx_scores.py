@@ -6,12 +6,12 @@ from typing import Any
 import numpy as np
 from onnx import TensorProto, numpy_helper
 
-from fedbucket.exchange.settings import Category, Date, Numeric
+from fedbucket.learners.prediction.onnx_export import within_agreed_range
+from fedbucket.learners.prediction.onnx_graph import Graph
 from fedbucket.learners.trees.binning import LARGEST
 from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.learners.trees.nodes import Link, Node, Tree, list_trees
-from fedbucket.models.onnx_export import within_agreed_range
-from fedbucket.models.onnx_graph import Graph
+from fedbucket.protocol.settings import Category, Date, Numeric
 
 _BRANCH_LT, _BRANCH_MEMBER = 1, 6
 _ML_OPSET = 5  # brought TreeEnsemble

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import Category, Table
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import Category, Table
 
 DEPTH = 8
 SPLITS_PER_LEVEL = 8

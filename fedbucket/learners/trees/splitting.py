@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.trees.forest import Indices
 from fedbucket.learners.trees.schedule import SPLITS_PER_LEVEL
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 SMALLEST_LEAF = 10  # rows
 _RIDGE = 5.0  # on a leaf's value, in units of curvature

@@ -2,14 +2,14 @@
 
 import numpy as np
 
-from fedbucket.exchange.errors import InvalidTensorFile
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.settings import Category
+from fedbucket.learners.prediction.table_model import check_tensors
 from fedbucket.learners.trees.forest import UNUSED, Forest, Indices, count_words
 from fedbucket.learners.trees.model import BoostedTrees, count_bins
 from fedbucket.learners.trees.schedule import SPLITS
-from fedbucket.models.table_model import check_tensors
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.settings import Category
+from fedbucket.tables.rows.encoding import Floats
 
 _OF_FOREST = ("columns", "leaves", "sides", "increments", "intercept")
 

@@ -5,28 +5,28 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedbucket.exchange.errors import InvalidTensorFile, SettingsError
-from fedbucket.exchange.model_file import TableModelFile
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Category
-from fedbucket.exchange.sums import State
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import read_error_moments
 from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import read_risk_counts
+from fedbucket.learners.prediction.table_model import TableModel, check_tensors
+from fedbucket.learners.results.stored_tables import ResultTable
 from fedbucket.learners.sums.learner import Study
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.forest import UNUSED
 from fedbucket.learners.trees.learner import TreesLearner
 from fedbucket.learners.trees.model import BoostedTrees, read_schedule
 from fedbucket.learners.trees.xgboost_export import to_xgboost
-from fedbucket.models.table_model import TableModel, check_tensors
-from fedbucket.results.stored_tables import ResultTable
+from fedbucket.protocol.errors import InvalidTensorFile, SettingsError
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Category
+from fedbucket.protocol.sums import State
 
 if TYPE_CHECKING:
-    from fedbucket.models.onnx_graph import Graph
+    from fedbucket.learners.prediction.onnx_graph import Graph
 
 _NO_SPLITS = Notice(
     "no-better-than-constant",

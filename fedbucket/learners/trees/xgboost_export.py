@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category
-from fedbucket.exchange.sums import State
 from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.learners.trees.nodes import Link, Tree, list_trees
+from fedbucket.protocol.settings import Category
+from fedbucket.protocol.sums import State
 
 _VERSION = (2, 0, 0)  # whose format this is
 _NO_PARENT = 2**31 - 1

@@ -5,18 +5,18 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.sums import State, Total
 from fedbucket.learners.evaluation.figures import TOO_FEW, TOO_WIDE, Evaluation
 from fedbucket.learners.evaluation.risk_figures import count_expected, evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import RiskSums, read_risk_counts
+from fedbucket.learners.results.few_events import FEW_EVENTS, estimate_share, find_poisson_limits, widen_auc
+from fedbucket.learners.results.intervals import Estimate, Z, around, between, estimate_ratio
 from fedbucket.learners.validation import fine_auc
 from fedbucket.learners.validation.outcomes import Figure, Findings, OutcomeSums, RiskGroup, compare_events
 from fedbucket.learners.validation.predictions import event_of
-from fedbucket.results.few_events import FEW_EVENTS, estimate_share, find_poisson_limits, widen_auc
-from fedbucket.results.intervals import Estimate, Z, around, between, estimate_ratio
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.sums import State, Total
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 _EVALUATION, _CELLS, _BRIER = np.sqrt([0.6, 0.28, 0.12]).tolist()  # weights in a row's vector
 _WIDEST_BRIER = 0.3  # of an interval that is still given

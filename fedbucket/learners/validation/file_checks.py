@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.exchange.settings import Table
+from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.validation.predictions import (
     event_of,
     find_complete,
@@ -16,9 +16,9 @@ from fedbucket.learners.validation.predictions import (
     section_of,
 )
 from fedbucket.learners.validation.results import MOST_UNFAMILIAR
-from fedbucket.models.table_model import TableModel
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.fitness import FREQUENT
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.checks.fitness import FREQUENT
+from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import count, some
 
 _IMPLAUSIBLE = 10.0  # ratio of expected to observed events, or its inverse, that suggests another unit

@@ -7,9 +7,9 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.evaluation.figures import TOO_FEW
 from fedbucket.learners.evaluation.risk_bins import expit
+from fedbucket.learners.results.intervals import around
 from fedbucket.learners.validation.outcomes import Figure
-from fedbucket.results.intervals import around
-from fedbucket.tables.encoding import Floats
+from fedbucket.tables.rows.encoding import Floats
 
 _FIXED_EDGES = expit(np.linspace(-37, 37, 3701))  # as far as float64 tells a risk from 1
 _LOCATED_EDGES = 4096

@@ -4,17 +4,11 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.model_file import model_file
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.settings.validation import Score, Steps
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.sums import State
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.evaluation.presentation import INCLUDES_SITE
 from fedbucket.learners.kind import Description
+from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.stored_notices import store_notices
+from fedbucket.learners.results.study import StudyResult
 from fedbucket.learners.sums.learner import Study, study_of
 from fedbucket.learners.sums.min_rows import SplitBy
 from fedbucket.learners.sums.per_site import read_sites
@@ -34,10 +28,16 @@ from fedbucket.learners.validation.predictions import (
 )
 from fedbucket.learners.validation.presentation import TOO_NARROW, ignores_persons, present_validation
 from fedbucket.learners.validation.results import ValidationResults
-from fedbucket.results.intervals import Estimate, around
-from fedbucket.results.stored_notices import store_notices
-from fedbucket.results.study import StudyResult
-from fedbucket.tables.columns import Columns
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.model_file import model_file
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.tables.validation import Score, Steps
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.sums import State
+from fedbucket.protocol.weights import layout
+from fedbucket.tables.rows.columns import Columns
 
 if TYPE_CHECKING:
     from fedbucket.learners.sums.site import SumSite

@@ -11,9 +11,9 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.settings import Category, Table
-from fedbucket.exchange.sums import FIT, State, SumRound, Total
 from fedbucket.learners.evaluation.figures import SHARES, TOO_FEW
+from fedbucket.learners.prediction.table_model import TableModel
+from fedbucket.learners.results.intervals import estimate_ratio
 from fedbucket.learners.sums.learner import Study, SumLearner
 from fedbucket.learners.sums.ranges import RangeFinder
 from fedbucket.learners.validation.classes import ClassSums
@@ -30,10 +30,10 @@ from fedbucket.learners.validation.predictions import (
 )
 from fedbucket.learners.validation.survival import SurvivalSums
 from fedbucket.learners.validation.values import TARGET, ValueSums
-from fedbucket.models.table_model import TableModel
-from fedbucket.results.intervals import estimate_ratio
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.sums import FIT, State, SumRound, Total
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 _RANGE_SHARE = 0.15
 _MEASURED, _UNFAMILIAR = np.sqrt([0.97, 0.03]).tolist()  # weights in a row's vector, for a pinned model

@@ -5,14 +5,14 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.sums import State, Total
 from fedbucket.learners.evaluation.figures import CLIPPED, TOO_FEW
+from fedbucket.learners.results.few_events import approximate_event_ratio, estimate_event_ratio
+from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.validation.predictions import section_of
-from fedbucket.results.few_events import approximate_event_ratio, estimate_event_ratio
-from fedbucket.results.intervals import Estimate
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.sums import State, Total
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 Figure = Estimate | str
 """An estimate, or the reason why it is withheld."""

@@ -9,19 +9,19 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import InvalidTensorFile, TaskError
-from fedbucket.exchange.model_file import read_model_file
-from fedbucket.exchange.settings import Category, Table
-from fedbucket.exchange.settings.validation import Score, Steps, Validation
-from fedbucket.exchange.sums import State
 from fedbucket.learners.kinds import kind_named
+from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.sums.per_site import SHARED
 from fedbucket.learners.sums.ranges import within_agreed_range
 from fedbucket.learners.sums.softmax import exp_nonpositive
-from fedbucket.models.table_model import TableModel
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError
+from fedbucket.protocol.model_file import read_model_file
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.settings.tables.validation import Score, Steps, Validation
+from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 PINNED = f"{SHARED}model"  # the model's file, six bytes per number
 NO_BASELINE_HAZARD = (

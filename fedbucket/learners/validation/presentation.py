@@ -4,17 +4,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.notices import Notice
-from fedbucket.exchange.settings import FederationSettings
 from fedbucket.learners.evaluation.presentation import plot_calibration
-from fedbucket.learners.validation.predictions import event_of, section_of
-from fedbucket.learners.validation.results import name_figure
-from fedbucket.results.exhibits import CI, Axis, Exhibit, Figure, Mark, Point, Row, Table
-from fedbucket.results.intervals import Estimate, around
-from fedbucket.results.names import Names
-from fedbucket.results.pooling import Pooled
-from fedbucket.results.rounding import (
+from fedbucket.learners.results.exhibits import CI, Axis, Exhibit, Figure, Mark, Point, Row, Table
+from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.pooling import Pooled
+from fedbucket.learners.results.rounding import (
     NOT_GIVEN,
     WITHHELD,
     describe_count,
@@ -24,8 +19,13 @@ from fedbucket.results.rounding import (
     format_ratio,
     format_share,
 )
-from fedbucket.results.stored_tables import parse_field, tables_in, tabulate_estimates
-from fedbucket.results.study import Answer, StudyResult
+from fedbucket.learners.results.stored_tables import parse_field, tables_in, tabulate_estimates
+from fedbucket.learners.results.study import Answer, StudyResult
+from fedbucket.learners.validation.predictions import event_of, section_of
+from fedbucket.learners.validation.results import name_figure
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import SPACE, sentence, series, short, some
 
 _LEADING = ("auc", "concordance", "observed_over_expected", "r2", "mean_error")

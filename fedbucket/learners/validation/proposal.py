@@ -5,10 +5,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
-from fedbucket.exchange.errors import RequestError, TaskError
-from fedbucket.exchange.settings import Table, read_settings_file
-from fedbucket.exchange.settings.models import VALIDATION_EPSILON
-from fedbucket.exchange.settings.validation import Score
+from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
@@ -22,11 +19,14 @@ from fedbucket.learners.validation.specification import (
     table_for_model,
     table_for_predictions,
 )
-from fedbucket.models.table_model import TableModel
-from fedbucket.tables.normalising import match_name
-from fedbucket.tables.proposal import Proposal, propose
-from fedbucket.tables.sites import Sites
-from fedbucket.tables.streaming import stream_rows
+from fedbucket.protocol.errors import RequestError, TaskError
+from fedbucket.protocol.settings import Table, read_settings_file
+from fedbucket.protocol.settings.tables.models import VALIDATION_EPSILON
+from fedbucket.protocol.settings.tables.validation import Score
+from fedbucket.tables.blocks.streaming import stream_rows
+from fedbucket.tables.formats.normalising import match_name
+from fedbucket.tables.schema.proposal import Proposal, propose
+from fedbucket.tables.schema.sites import Sites
 
 _FIGURE_OPTIONS = (
     Option("--horizon", "horizon", "Survival: the time up to which the risk is predicted.", "TIME", float, above=0),

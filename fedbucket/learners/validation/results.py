@@ -4,11 +4,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from fedbucket.exchange.notices import Notice
+from fedbucket.learners.results.intervals import Estimate, between
+from fedbucket.learners.results.pooling import Pooled, Scale, pool
+from fedbucket.learners.results.stored_tables import Cell, ResultTable
 from fedbucket.learners.validation.outcomes import BY_RESULT, Figure, Findings, RiskGroup
-from fedbucket.results.intervals import Estimate, between
-from fedbucket.results.pooling import Pooled, Scale, pool
-from fedbucket.results.stored_tables import Cell, ResultTable
+from fedbucket.protocol.notices import Notice
 from fedbucket.wording import series
 
 _LABELS = {

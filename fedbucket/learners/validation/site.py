@@ -1,9 +1,9 @@
 """A site of a validation."""
 
 from fedbucket.client.preflight import PreflightResult
-from fedbucket.exchange.notices import Notice, list_warning_texts
 from fedbucket.learners.sums.site import SumSite
 from fedbucket.learners.validation.file_checks import RowCounts
+from fedbucket.protocol.notices import Notice, list_warning_texts
 
 
 class ValidationSite(SumSite):

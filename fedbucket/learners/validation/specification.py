@@ -4,14 +4,14 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import RequestError, TaskError
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.settings.table import NEWEST_METHOD
-from fedbucket.exchange.settings.validation import Score
 from fedbucket.learners.proposals.schema import build_table
 from fedbucket.learners.validation.predictions import NO_BASELINE_HAZARD, check_model, load_model
-from fedbucket.tables.normalising import level_key, match_name
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import RequestError, TaskError
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
+from fedbucket.protocol.settings.tables.validation import Score
+from fedbucket.tables.formats.normalising import level_key, match_name
 
 SHARED_SETTINGS = {"version", "task", "target", "person", "noun", "include", "columns"}
 """What a validation takes from the table that it is derived from."""

@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.sums import State, Total
 from fedbucket.learners.evaluation.concordance import count_concordant
 from fedbucket.learners.evaluation.figures import TOO_FEW, TOO_WIDE
+from fedbucket.learners.results.few_events import estimate_share, widen_auc
+from fedbucket.learners.results.intervals import Estimate, Z, around, between, estimate_ratio, guard_selection
 from fedbucket.learners.validation.outcomes import (
     FEW_SURVIVORS,
     Figure,
@@ -19,10 +19,10 @@ from fedbucket.learners.validation.outcomes import (
     compare_events,
 )
 from fedbucket.learners.validation.predictions import event_of
-from fedbucket.results.few_events import estimate_share, widen_auc
-from fedbucket.results.intervals import Estimate, Z, around, between, estimate_ratio, guard_selection
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.sums import State, Total
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 _NOISED_INTERVALS, _EXACT_INTERVALS = 3, 2048  # up to the horizon
 _COUNTS, _RISKS = np.sqrt([0.9, 0.1]).tolist()  # weights in a row's vector

@@ -4,15 +4,15 @@ import math
 
 import numpy as np
 
-from fedbucket.exchange.settings import Table
-from fedbucket.exchange.sums import State, Total
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorMoments, ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.figures import CLIPPED, TOO_FEW, TOO_WIDE
+from fedbucket.learners.results.intervals import Estimate, around, between, estimate_ratio
 from fedbucket.learners.validation.outcomes import Figure, Findings, OutcomeSums
-from fedbucket.results.intervals import Estimate, around, between, estimate_ratio
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.encoding import Floats
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.sums import State, Total
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
 
 TARGET = "validation.target"  # a centre and a scale of the outcome
 

@@ -9,18 +9,18 @@ from uuid import uuid4
 import numpy as np
 from pydantic import BaseModel, ValidationError
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.tables import limits
+from fedbucket.protocol.errors import TaskError
 from fedbucket.tables.blocks.files import BlockInfo
 from fedbucket.tables.blocks.partitions import Partition, Partitioner, encode_partition, write_records
 from fedbucket.tables.blocks.plan import RowPlan
 from fedbucket.tables.blocks.scratch import open_private, require_space
 from fedbucket.tables.blocks.size import count_rows, rows_within
-from fedbucket.tables.left_out import USED, LeftOut
-from fedbucket.tables.parsing import read_blocks, refuse_too_many_rows
-from fedbucket.tables.progress import track_reading
-from fedbucket.tables.raw import Skipped
-from fedbucket.tables.sources import fingerprint
+from fedbucket.tables.formats import limits
+from fedbucket.tables.formats.progress import track_reading
+from fedbucket.tables.formats.raw import Skipped
+from fedbucket.tables.formats.sources import fingerprint
+from fedbucket.tables.rows.left_out import USED, LeftOut
+from fedbucket.tables.rows.parsing import read_blocks, refuse_too_many_rows
 
 log = logging.getLogger(__name__)
 

@@ -7,11 +7,11 @@ from uuid import uuid4
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.exchange.errors import BlockLost
+from fedbucket.protocol.errors import BlockLost
 from fedbucket.tables.blocks.plan import RowPlan
 from fedbucket.tables.blocks.scratch import open_private
-from fedbucket.tables.columns import Columns, Split
-from fedbucket.tables.left_out import LeftOut
+from fedbucket.tables.rows.columns import Columns, Split
+from fedbucket.tables.rows.left_out import LeftOut
 
 
 class BlockInfo(NamedTuple):

@@ -14,12 +14,12 @@ import numpy as np
 from fedbucket.tables.blocks.files import BlockInfo, describe_loss, write_block
 from fedbucket.tables.blocks.plan import FIRST_CELL, IS_HELD_OUT, OWN_PERSON, PERSON, STATUS, RowPlan
 from fedbucket.tables.blocks.scratch import open_private
-from fedbucket.tables.columns import Columns, code_persons, person_weights
-from fedbucket.tables.encoding import Floats, Splitter, hold_out_by_content
-from fedbucket.tables.holdout import DuplicateCounter, Words, hash_rows_by_key
-from fedbucket.tables.left_out import USED, LeftOut, find_statuses
-from fedbucket.tables.parsing import ParsedCells
-from fedbucket.tables.reading import Block
+from fedbucket.tables.formats.reading import Block
+from fedbucket.tables.rows.columns import Columns, code_persons, person_weights
+from fedbucket.tables.rows.encoding import Floats, Splitter, hold_out_by_content
+from fedbucket.tables.rows.holdout import DuplicateCounter, Words, hash_rows_by_key
+from fedbucket.tables.rows.left_out import USED, LeftOut, find_statuses
+from fedbucket.tables.rows.parsing import ParsedCells
 
 
 class Partition(NamedTuple):

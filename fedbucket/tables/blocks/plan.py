@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.settings import Category, Table
-from fedbucket.tables.columns import Split, read_split
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.rows.columns import Split, read_split
 
 # A record is a row of 64-bit words: these four, then the bits of the parsed cells, then the codes of categories' texts.
 STATUS, IS_HELD_OUT, PERSON, OWN_PERSON, FIRST_CELL = range(5)

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import BinaryIO
 from uuid import uuid4
 
-from fedbucket.exchange.errors import ScratchError
+from fedbucket.protocol.errors import ScratchError
 
 with suppress(ImportError):  # on Windows, the command line must still start, to say that it needs WSL
     from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from itertools import accumulate
 from pathlib import Path
 
-from fedbucket.exchange.settings import FileFormat
-from fedbucket.tables import limits
-from fedbucket.tables.delimited import open_bytes
-from fedbucket.tables.sources import declaration_of, detect_kind, list_shards, open_file
+from fedbucket.protocol.settings import FileFormat
+from fedbucket.tables.formats import limits
+from fedbucket.tables.formats.delimited import open_bytes
+from fedbucket.tables.formats.sources import declaration_of, detect_kind, list_shards, open_file
 
 _NARROWEST = 8  # a row's weight, person and hashes take about as much memory as this many values
 _CHUNK_BYTES = 2**22

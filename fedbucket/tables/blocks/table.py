@@ -9,20 +9,20 @@ from typing import NamedTuple, Self
 
 import numpy as np
 
-from fedbucket import __version__
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import BlockLost
-from fedbucket.exchange.settings import Table
-from fedbucket.tables import limits
+from fedbucket._version import __version__
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import BlockLost
+from fedbucket.protocol.settings import Table
 from fedbucket.tables.blocks.building import Engine, Result, build_blocks, map_here, read_manifest, with_progress
 from fedbucket.tables.blocks.files import BlockFile
 from fedbucket.tables.blocks.plan import RowPlan
 from fedbucket.tables.blocks.scratch import Lease, empty_folder, scratch_root
 from fedbucket.tables.blocks.size import is_large, rows_within
-from fedbucket.tables.columns import Columns, Split, join_columns
-from fedbucket.tables.holdout import hash_rows_by_key
-from fedbucket.tables.left_out import LeftOut
-from fedbucket.tables.sources import declaration_of, fingerprint, scratch_of
+from fedbucket.tables.formats import limits
+from fedbucket.tables.formats.sources import declaration_of, fingerprint, scratch_of
+from fedbucket.tables.rows.columns import Columns, Split, join_columns
+from fedbucket.tables.rows.holdout import hash_rows_by_key
+from fedbucket.tables.rows.left_out import LeftOut
 
 
 class RowCounts(NamedTuple):

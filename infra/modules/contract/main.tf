@@ -1,4 +1,4 @@
-# The keys of exchange/keys/, as IAM conditions and event filters. tests/infra/test_contract.py checks that the two
+# The keys of protocol/keys/, as IAM conditions and event filters. tests/infra/test_contract.py checks that the two
 # agree. This module uses no provider, so it can be applied anywhere.
 
 locals {

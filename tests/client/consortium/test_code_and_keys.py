@@ -6,13 +6,13 @@ import py_compile
 import numpy as np
 import pytest
 
+from fedbucket.client.consortium.private_keys import create_masking_key
 from fedbucket.client.private_state import open_state
-from fedbucket.client.studies.private_keys import create_masking_key
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.kinds import kind_of
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.weights import layout
 from tests.support.studies.consortium import Consortium
 from tests.support.studies.member_folders import MemberFolders, run, text
 

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import main
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.ui.cli import main
 from tests.support.studies import deployed_member
 from tests.support.studies.deployed_member import has_decided, instance
 
@@ -54,10 +54,10 @@ def test_one_execution_of_a_job_answers_every_round(network, monkeypatch):
     network.start("model", options="--set rounds=4")
     instance().sweep("timer")
     network.approve("model")
-    monkeypatch.setattr("fedbucket.commands.client_job.logs.log_as_json", lambda: None)
-    monkeypatch.setattr("fedbucket.commands.client_job.heed_sigterm", lambda: lambda: False)
+    monkeypatch.setattr("fedbucket.ui.cli.client.client_job.logs.log_as_json", lambda: None)
+    monkeypatch.setattr("fedbucket.ui.cli.client.client_job.heed_sigterm", lambda: lambda: False)
     clock = SimpleNamespace(monotonic=count().__next__, sleep=lambda _: network.sweep_parent())
-    monkeypatch.setattr("fedbucket.commands.client_job.time", clock)
+    monkeypatch.setattr("fedbucket.ui.cli.client.client_job.time", clock)
     environment = {"FEDBUCKET_CLIENT": Path("client.toml").read_text(), "CLOUD_RUN_JOB": "job"}
     assert CliRunner().invoke(main, ["client", "job"], env=environment, catch_exceptions=False).exit_code == 0
     assert len(network.uploads("model")) == read_settings(network.bucket, "one.model").total_rounds

@@ -3,14 +3,14 @@
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from fedbucket.client.consortium import relay
+from fedbucket.client.consortium.private_keys import read_signing_key
 from fedbucket.client.masking.private_key import new_key
-from fedbucket.client.studies import relay
-from fedbucket.client.studies.private_keys import read_signing_key
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import MemberEntry, Members, read_members, read_opening
-from fedbucket.exchange.errors import ConsentRefused
-from fedbucket.exchange.signatures import verifying_key
-from fedbucket.exchange.stores import exists
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import MemberEntry, Members, read_members, read_opening
+from fedbucket.protocol.consortium.signatures import verifying_key
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.stores import exists
 from tests.support.federations.arithmetic import FIRST, model_file
 from tests.support.settings import PRIVATE
 from tests.support.stores.buckets import contents

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from fedbucket.client.studies import relay
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import LedgerError
-from fedbucket.exchange.stores import exists
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.client.consortium import relay
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import LedgerError
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.triggers.events import ObjectCreated
 from tests.support.stores.buckets import contents
 from tests.support.stores.watched import Crash, CrashingStore
 from tests.support.studies.consortium import Consortium

@@ -5,13 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from fedbucket.client.studies.deciding import record_withdrawal
-from fedbucket.consortium.member_access import erase_ended_studies, open_member, refresh_study
-from fedbucket.consortium.review import review_study
-from fedbucket.consortium.review_text import list_sections
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import StoreError
-from fedbucket.operations.retention import list_working_files
+from fedbucket.client.consortium.deciding import record_withdrawal
+from fedbucket.deployment.self_hosted.retention import list_working_files
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import StoreError
+from fedbucket.studies.approve.review import review_study
+from fedbucket.studies.approve.review_text import list_sections
+from fedbucket.studies.members.member_access import erase_ended_studies, open_member, refresh_study
 from tests.support.studies.consortium import DAY, Consortium
 from tests.support.studies.member_folders import MemberFolders, run
 

@@ -9,9 +9,9 @@ import sys
 
 from fedbucket.client.ledger.ledger import Ledger, Spending
 from fedbucket.client.privacy.accounting import GaussianRelease
-from fedbucket.exchange.errors import BudgetExceeded
-from fedbucket.exchange.settings import Budget
-from fedbucket.exchange.stores import open_store
+from fedbucket.protocol.errors import BudgetExceeded
+from fedbucket.protocol.settings import Budget
+from fedbucket.protocol.stores import open_store
 
 MULTIPLIER = 5.0
 

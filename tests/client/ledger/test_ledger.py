@@ -21,12 +21,12 @@ from fedbucket.client.ledger.releases import check_releases
 from fedbucket.client.ledger.round_account import RoundAccount
 from fedbucket.client.privacy.accounting import GaussianRelease, PrivacyEvent, SampledSteps
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import BudgetExceeded, LedgerError
-from fedbucket.exchange.settings import Budget
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import BudgetExceeded, LedgerError
+from fedbucket.protocol.settings import Budget
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.weights import layout
 from tests.client.ledger import charging_process
 from tests.support.federations.private import DELTA, gaussian_epsilon, oracle_epsilon
 from tests.support.settings import PRIVATE, client_settings, federation_settings

@@ -9,10 +9,10 @@ from fedbucket.client.ledger.chain import Chain
 from fedbucket.client.ledger.ledger import ENTRY, Ledger, Spending, events_of
 from fedbucket.client.ledger.totals import compose_costs
 from fedbucket.client.privacy.accounting import GaussianRelease, epsilon
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import LedgerError
-from fedbucket.exchange.stores import exists
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import LedgerError
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST
 from tests.support.federations.warm import start_private_federation
 from tests.support.settings import client_settings

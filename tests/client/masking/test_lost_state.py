@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import LedgerError, SecondCohort
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import LedgerError, SecondCohort
 from tests.support.federations.masked import MaskedFederation, masked_settings
 from tests.support.federations.unmasking import opened, replaced, request
 from tests.support.settings import PRIVATE

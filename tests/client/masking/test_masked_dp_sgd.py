@@ -11,12 +11,12 @@ from fedbucket.aggregator.inspection import verify
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
-from fedbucket.exchange import keys
-from fedbucket.exchange.masking.numbers import fixed_point_of, masked_bound
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.public import newest_model
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.protocol import keys
+from fedbucket.protocol.masking.numbers import fixed_point_of, masked_bound
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, reference
 from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
 from tests.support.neural.tasks import assignment, make_task, separable, trainer

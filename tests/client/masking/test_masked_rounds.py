@@ -12,10 +12,10 @@ from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.inspection import verify
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import ConsentRefused, SecondCohort
-from fedbucket.exchange.records import UnmaskAnswer
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import ConsentRefused, SecondCohort
+from fedbucket.protocol.records import UnmaskAnswer
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import reference
 from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
 from tests.support.federations.unmasking import garbled, opened, outcome, replaced, request

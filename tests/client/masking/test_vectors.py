@@ -8,11 +8,11 @@ import numpy as np
 from fedbucket.client.masking.party import Party
 from fedbucket.client.masking.private_key import public_line
 from fedbucket.client.masking.upload import masked_file
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.masking.binding import Binding
-from fedbucket.exchange.masking.shamir import split
-from fedbucket.exchange.masking.streams import OWN, PAIR, add_mask
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.masking.binding import Binding
+from fedbucket.protocol.masking.shamir import split
+from fedbucket.protocol.masking.streams import OWN, PAIR, add_mask
+from fedbucket.protocol.weights import layout
 from tests.support.federations.masked import key_of, masked_settings
 
 FORMAT = Path(__file__).parents[3] / "docs" / "specification" / "format.md"

@@ -15,8 +15,8 @@ from fedbucket.client.privacy.accounting import (
     compose,
     epsilon,
 )
-from fedbucket.exchange import sampled_loss
-from fedbucket.exchange.guarantee import gaussian_delta, gaussian_epsilon
+from fedbucket.protocol.privacy import sampled_loss
+from fedbucket.protocol.privacy.guarantee import gaussian_delta, gaussian_epsilon
 
 
 def pld_epsilon(events, delta, relation=dp_accounting.NeighboringRelation.ADD_OR_REMOVE_ONE):

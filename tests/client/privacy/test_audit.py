@@ -9,7 +9,7 @@ from fedbucket.client.privacy.accounting import GaussianRelease, epsilon
 from fedbucket.client.privacy.audit import audit, audited_epsilon
 from fedbucket.client.privacy.lattice import release
 from fedbucket.client.privacy.ou import calibrate
-from fedbucket.exchange.guarantee import gaussian_epsilon
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon
 
 DELTA, TRIALS, CLIP = 1e-5, 1_000_000, 1.0
 

@@ -17,9 +17,9 @@ from fedbucket.client.privacy.mechanisms import Mechanism, dp_sgd, mechanism_of
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
 from fedbucket.client.privacy.noise_level import estimate_noise_level
-from fedbucket.exchange.errors import InvalidTensorFile, PrivacyError, SettingsError, UnsupportedModel
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.learners.neural.convex import full_batch_steps, refuse_unknown_convexity
+from fedbucket.learners.neural.privacy.convex import full_batch_steps, refuse_unknown_convexity
+from fedbucket.protocol.errors import InvalidTensorFile, PrivacyError, SettingsError, UnsupportedModel
+from fedbucket.protocol.settings import FederationSettings
 from tests.support.federations.private import DELTA, EPSILON, gaussian_epsilon, oracle_epsilon
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 from tests.support.stores.buckets import Bucket, Clock

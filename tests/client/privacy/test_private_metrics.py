@@ -13,11 +13,11 @@ from torch.utils.data import TensorDataset
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import ConsentRefused, SettingsError, UnsupportedModel
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.per_example.slots import random_slots
 from fedbucket.learners.neural.training import count_correct
+from fedbucket.protocol.errors import ConsentRefused, SettingsError, UnsupportedModel
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 from tests.support.federations.private import (
     EPSILON,
     LEDGER,

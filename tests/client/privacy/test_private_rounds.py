@@ -17,10 +17,10 @@ from fedbucket.client.privacy.accounting import GaussianRelease
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.rounds import Client
 from fedbucket.client.update import Learned
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import ConsentRefused, LedgerError
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import ConsentRefused, LedgerError
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, model_file
 from tests.support.federations.federation import TIME_LIMIT
 from tests.support.federations.private import (

@@ -18,13 +18,13 @@ from fedbucket.client.device import unshown
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import PrivacyError, TaskError
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural import local_training as learn
-from fedbucket.operations.start import describe_noise_level
-from fedbucket.report.bucket import read_bucket
-from fedbucket.report.reader import read_result
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import PrivacyError, TaskError
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.content.reader import read_result
+from fedbucket.studies.propose.start import describe_noise_level
 from tests.support.federations.arithmetic import FIRST, Arrays, file_of, model_file
 from tests.support.federations.private import (
     DELTA,

@@ -9,13 +9,13 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from fedbucket.cloud.azure_libraries import PLACE, libraries, strip_symbols
-from fedbucket.exchange.errors import SettingsError
+from fedbucket.deployment.cloud.azure_libraries import PLACE, libraries, strip_symbols
+from fedbucket.protocol.errors import SettingsError
 from tests.support.deployment.packages import RUNS, filled, packaged
 
 READ = """
 import sys, pyarrow
-from fedbucket.tables.sources import read_raw
+from fedbucket.tables.formats.sources import read_raw
 print(pyarrow.__file__, *[list(next(read_raw(file, ["dose"])).columns["dose"].texts()) for file in sys.argv[1:]])
 """
 

@@ -5,9 +5,9 @@ from zipfile import ZipFile
 
 import pytest
 
-from fedbucket.cloud.member_package import add_tasks, build_package
-from fedbucket.cloud.requirements import PYTHONS, find_conflicts
-from fedbucket.exchange.errors import TaskError
+from fedbucket.deployment.cloud.member_package import add_tasks, build_package
+from fedbucket.deployment.cloud.requirements import PYTHONS, find_conflicts
+from fedbucket.protocol.errors import TaskError
 from tests.support.checkout import ROOT
 from tests.support.studies.member_folders import run, text
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import tomli_w
 
-from fedbucket.cloud.cost import ANSWER, OWN, REQUESTS, ROUND
-from fedbucket.exchange.stores import Store
+from fedbucket.deployment.cloud.cost import ANSWER, OWN, REQUESTS, ROUND
+from fedbucket.protocol.stores import Store
 from tests.support.federations.federation import Federation
 from tests.support.federations.masked import masked_settings
 from tests.support.federations.warm import WarmFederation
@@ -79,7 +79,7 @@ def test_the_bill_has_its_date_and_says_what_is_not_in_it(run: Path, prices: Pat
 
 
 def test_the_shipped_prices_are_whole() -> None:
-    shipped = tomllib.loads((Path(__file__).parents[3] / "fedbucket/cloud/prices.toml").read_text())
+    shipped = tomllib.loads((Path(__file__).parents[3] / "fedbucket/deployment/cloud/prices.toml").read_text())
     assert shipped.keys() == PRICES.keys()
     assert all(shipped[cloud].keys() == PRICES[cloud].keys() | {"job"} for cloud in ("gcp", "azure"))
 

@@ -19,13 +19,13 @@ from fedbucket.aggregator.doctor_probe import make_responder
 from fedbucket.aggregator.rounds import handle as parent_handles
 from fedbucket.client.doctor_probe import make_responder as client_responder
 from fedbucket.client.rounds import handle as client_handles
-from fedbucket.commands import main
-from fedbucket.deployment.parent_side import side
-from fedbucket.exchange import keys
-from fedbucket.exchange.probing import Finding, answer_key
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.triggers import dispatch
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.deployment.runtime.parent_side import side
+from fedbucket.protocol import keys
+from fedbucket.protocol.probing import Finding, answer_key
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.triggers import dispatch
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.ui.cli import main
 from tests.support.federations.arithmetic import reference
 from tests.support.federations.federation import Federation
 from tests.support.servers.emulators import running

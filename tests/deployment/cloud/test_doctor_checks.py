@@ -7,10 +7,10 @@ import pytest
 from click.testing import CliRunner
 
 from fedbucket.client.masking.private_key import new_key
-from fedbucket.commands import main
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.weights import layout
+from fedbucket.ui.cli import main
 from tests.support.settings import PRIVATE, federation_settings
 from tests.support.stores.front import fronted
 

@@ -16,17 +16,17 @@ from click.testing import CliRunner
 
 from fedbucket.aggregator.rounds import start
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.cloud.packaging import package
-from fedbucket.commands import main
-from fedbucket.emulators.events.calls import Caller, Request
-from fedbucket.emulators.hosts.functions import azure_function, gcp_function
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.records import Withdrawal
-from fedbucket.exchange.settings import FederationSettings, validate
-from fedbucket.exchange.stores import exists
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.weights import layout
+from fedbucket.deployment.cloud.packaging import package
+from fedbucket.local.emulators.events.calls import Caller, Request
+from fedbucket.local.emulators.hosts.functions import azure_function, gcp_function
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.records import Withdrawal
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.weights import layout
+from fedbucket.ui.cli import main
 from tests.support.deployment.packages import ROOT, RUNS, TASK, filled, packaged
 
 ENTRY = {"gcp": "main", "azure": "function_app"}
@@ -39,7 +39,7 @@ import fedbucket.deployment.{side}_side
 house = [module for name, module in sys.modules.items() if name.partition(".")[0] in
          ("fedbucket", "{entry}")]
 print(sorted({{module.__file__ for module in house if not module.__file__.startswith(sys.argv[1])}}))
-print("torch" in sys.modules, "fedbucket.commands" in sys.modules)
+print("torch" in sys.modules, "fedbucket.ui.cli" in sys.modules)
 """
 
 
@@ -70,8 +70,8 @@ def test_a_zip_holds_its_side_and_nothing_of_the_other(cloud: str, tmp_path: Pat
         assert {f"{ENTRY[cloud]}.py", "requirements.txt"} <= side
         assert {
             "fedbucket/__init__.py",
-            "fedbucket/exchange/keys/__init__.py",
-            "fedbucket/exchange/stores/gcs.py",
+            "fedbucket/protocol/keys/__init__.py",
+            "fedbucket/protocol/stores/gcs.py",
         } <= side
         assert not [name for name in side if "__pycache__" in name or name == "__init__.py"]
         packages = {name.split("/")[1] for name in side if name.count("/") > 1}
@@ -162,7 +162,7 @@ def test_a_client_brings_its_libraries_without_what_never_runs_and_hears_how_lar
 
 
 def test_a_package_for_which_azure_has_no_room_is_told_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedbucket.cloud.packaging.ROOM", 3 * 10**6)
+    monkeypatch.setattr("fedbucket.deployment.cloud.packaging.ROOM", 3 * 10**6)
     said = packaged(tmp_path, "--libraries", str(filled(tmp_path / "libraries", *RUNS)))
     assert "room for 3 MB" in said
     assert "--job" in said

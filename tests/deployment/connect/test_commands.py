@@ -11,14 +11,14 @@ import pytest
 import fedbucket
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.noise_level import describe_site_noise
-from fedbucket.emulators.placement import Placement
-from fedbucket.emulators.preparation import prepare_run
-from fedbucket.exchange.errors import ConsentRefused, SettingsError
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings.releases import parse_version, required_version
-from fedbucket.exchange.weights import layout
-from fedbucket.runs.folder import RunFolder, read_folder
-from fedbucket.scaffold.external import ExternalRequest, write_external_federation
+from fedbucket.local.emulators.placement import Placement
+from fedbucket.local.emulators.preparation import prepare_run
+from fedbucket.protocol.errors import ConsentRefused, SettingsError
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings.releases import parse_version, required_version
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.runs.folder import RunFolder, read_folder
+from fedbucket.studies.create.external import ExternalRequest, write_external_federation
 from tests.support.checkout import ROOT
 from tests.support.federations.connected import INITIAL, Federation, create, must, poll, shifted
 from tests.support.studies.member_folders import MemberFolders, run, text
@@ -49,7 +49,7 @@ def test_a_file_is_submitted_without_torch_and_without_its_metadata(tmp_path):
     federation = Federation(tmp_path, "--epsilon", 8, "--no-secure-aggregation")
     (tmp_path / "client.toml").write_text(federation.file().read_text())
     (tmp_path / "trained").write_bytes(layout.dump(shifted(INITIAL, 1), {"patient": "secret"}))
-    code = "import sys; sys.modules['torch'] = None; from fedbucket.commands import main; main()"
+    code = "import sys; sys.modules['torch'] = None; from fedbucket.ui.cli import main; main()"
     for words in (["fetch"], ["submit", "trained"]):
         subprocess.run([sys.executable, "-c", code, "client", *words], check=True)
     assert b"secret" not in federation.upload()

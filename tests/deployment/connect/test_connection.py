@@ -12,9 +12,9 @@ from scipy.stats import norm
 
 import fedbucket
 from fedbucket.client import rounds
-from fedbucket.connection.selection import Participant
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import (
+from fedbucket.deployment.connect.selection import Participant
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import (
     ConsentRefused,
     DifferentContent,
     InvalidTensorFile,
@@ -22,7 +22,7 @@ from fedbucket.exchange.errors import (
     SettingsError,
     TaskError,
 )
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.weights import layout
 from tests.support.federations.connected import EXAMPLES, INITIAL, Federation, must, poll, shifted
 
 NOISED = ("--epsilon", 8, "--no-secure-aggregation")
@@ -55,7 +55,7 @@ def test_the_average_has_the_noise_of_the_analytic_gaussian_mechanism(tmp_path, 
 @pytest.mark.parametrize("start", [np.float32(0), np.float16(1), np.float64(-5)], ids=repr)
 @pytest.mark.parametrize(("value", "length"), [(1e4, 1), (np.nan, 0), (-np.inf, 0)])
 def test_under_privacy_any_values_are_clipped_charged_and_uploaded(tmp_path, monkeypatch, start, value, length):
-    monkeypatch.setattr("fedbucket.deployment.client_side.system_normals", np.zeros)
+    monkeypatch.setattr("fedbucket.deployment.runtime.client_side.system_normals", np.zeros)
     federation = Federation(tmp_path, *NOISED, initial={"w": np.full(4, start)})
     assert poll(federation.connect()).submit({"w": np.array([value, 9, 9, 9])})
     assert np.linalg.norm(layout.load(federation.upload())["w"] - start) == pytest.approx(length, abs=2e-3)

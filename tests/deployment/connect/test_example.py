@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from examples.own_loop import train
-from fedbucket.emulators.hosts.ports import free_port
-from fedbucket.exchange.weights import layout
+from fedbucket.local.emulators.hosts.ports import free_port
+from fedbucket.protocol.weights import layout
 from tests.support.federations.connected import Federation, must
 from tests.support.patience import PATIENCE
 

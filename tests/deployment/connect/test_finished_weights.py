@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from fedbucket.exchange.errors import ConsentRefused, TaskError
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.tasks.tensor_roles import list_statistics
+from fedbucket.protocol.errors import ConsentRefused, TaskError
+from fedbucket.protocol.weights import layout
 from tests.support.federations.connected import INITIAL, Federation, create, must, poll, shifted
 from tests.support.studies.member_folders import run
 

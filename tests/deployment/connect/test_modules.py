@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import fedbucket
-from fedbucket.exchange.errors import FedbucketError, TaskError
+from fedbucket.protocol.errors import FedbucketError, TaskError
 from tests.support.federations.connected import EXAMPLES, Federation, create, poll
 from tests.support.neural.linear import PROTECTED, compute_step, start
 

@@ -9,12 +9,12 @@ import pytest
 
 import fedbucket
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.connection import connection
-from fedbucket.exchange.errors import SettingsError, TaskError
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import read_federation
-from fedbucket.exchange.settings.releases import required_version
-from fedbucket.exchange.statement import privacy_statement
+from fedbucket.deployment.connect import connection
+from fedbucket.protocol.errors import SettingsError, TaskError
+from fedbucket.protocol.privacy.statement import privacy_statement
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import read_federation
+from fedbucket.protocol.settings.releases import required_version
 from tests.support.federations.connected import EXAMPLES, Federation, create, must, poll
 from tests.support.neural.linear import CALLS, PROTECTED, ZEROS, answer, compute_step, draw_rows, gradients, start
 from tests.support.studies.member_folders import MemberFolders, read_json, run, text

@@ -9,11 +9,11 @@ import pytest
 
 from fedbucket.client import consent
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.exchange.errors import ConsentRefused, LedgerError, SettingsError
-from fedbucket.exchange.masking.numbers import largest_sum
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.settings import read_client, read_federation
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.errors import ConsentRefused, LedgerError, SettingsError
+from fedbucket.protocol.masking.numbers import largest_sum
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.settings import read_client, read_federation
+from fedbucket.protocol.weights import layout
 from tests.support.federations.connected import EXAMPLES, create, must, poll
 from tests.support.federations.private import oracle_epsilon
 from tests.support.neural.linear import CALLS, PROTECTED, ZEROS, answer, compute_step, draw_rows, start

@@ -7,11 +7,11 @@ from pathlib import Path
 import torch
 
 from fedbucket.client import rounds
-from fedbucket.deployment.client_side import deployed
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import TrainingPaused
-from fedbucket.exchange.settings import read_client
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.deployment.runtime.client_side import deployed
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import TrainingPaused
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.triggers.events import ObjectCreated
 
 PAUSED = 75  # its exit status if it is to be invoked again
 

@@ -8,7 +8,7 @@ from queue import Queue
 import pytest
 
 from emulation import DeliveryAttempt, Router, StorageQueue, azure_function
-from fedbucket.emulators.events.calls import Caller, Request
+from fedbucket.local.emulators.events.calls import Caller, Request
 from tests.support.patience import PATIENCE
 
 ROOT = Path(__file__).parents[3]
@@ -18,8 +18,8 @@ SETTINGS = {"FEDBUCKET_QUEUE": "objects", "FEDBUCKET_TIMER": "0 */5 * * * *", "P
 # The functions as they are deployed, with a training that pauses as often as it is told to.
 PAUSED = f"""
 import function_app
-from fedbucket.exchange.errors import TrainingPaused
-from fedbucket.exchange.triggers.dispatch import Side
+from fedbucket.protocol.errors import TrainingPaused
+from fedbucket.protocol.triggers.dispatch import Side
 from function_app import app
 
 calls = []

@@ -10,10 +10,10 @@ import torch
 
 from fedbucket.client import rounds
 from fedbucket.client.device import check_device
-from fedbucket.deployment.client_side import deployed, side
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import ClientSettings
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.deployment.runtime.client_side import deployed, side
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import ClientSettings
+from fedbucket.protocol.triggers.events import ObjectCreated
 from tests.support.neural.task_file import write_data, write_task
 from tests.support.settings import client_settings, federation_settings
 
@@ -23,8 +23,8 @@ NOTHING_TO_DO = """
 import sys
 from pathlib import Path
 from fedbucket.client import rounds
-from fedbucket.deployment.client_side import deployed
-from fedbucket.exchange.settings import read_client
+from fedbucket.deployment.runtime.client_side import deployed
+from fedbucket.protocol.settings import read_client
 
 client = deployed(read_client(Path(sys.argv[1])), Path(), Path(), sys.argv[1])
 rounds.sweep(client)
@@ -49,9 +49,9 @@ def test_a_client_that_finds_nothing_to_do_never_loads_torch(tmp_path: Path):
 
 def test_a_deployed_client_trains_also_with_a_task_that_was_mended_meanwhile(tmp_path: Path):
     from fedbucket.aggregator.rounds import start
-    from fedbucket.exchange import keys
-    from fedbucket.exchange.stores import exists, open_store
     from fedbucket.learners.neural.local_training import initial_model
+    from fedbucket.protocol import keys
+    from fedbucket.protocol.stores import exists, open_store
     from tests.support.neural.task_file import task
 
     write_data(tmp_path / "own.npz")

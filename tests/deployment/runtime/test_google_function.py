@@ -11,8 +11,8 @@ PUSH["message"]["attributes"] |= {"bucketId": "alder", "objectId": "orchard/inbo
 PROGRAM = """
 import json, sys
 from flask import Flask, request
-from fedbucket.exchange.errors import StoreUnavailable, TrainingPaused
-from fedbucket.exchange.triggers.dispatch import Side
+from fedbucket.protocol.errors import StoreUnavailable, TrainingPaused
+from fedbucket.protocol.triggers.dispatch import Side
 from fedbucket.gcp_function.client import main
 
 def fail(_):

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from fedbucket.deployment.job_polling import JobPolling
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import Agreement
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.deployment.runtime.job_polling import JobPolling
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import Agreement
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.stores.memory import MemoryStore
 
 SCHEDULED = {"CLOUD_RUN_JOB": "job"}
 

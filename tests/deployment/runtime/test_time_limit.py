@@ -15,9 +15,9 @@ from fedbucket.aggregator.rounds import Parent
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.update import update_file
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import exists, open_store
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import exists, open_store
 from tests.deployment.runtime.invocation import PAUSED
 from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import client_settings, federation_settings

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from fedbucket.aggregator import rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AccessDenied, CohortUnreadable, FedbucketError, StoreUnavailable
-from fedbucket.operations.parent_loop import run_parent
+from fedbucket.deployment.self_hosted.parent_loop import run_parent
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AccessDenied, CohortUnreadable, FedbucketError, StoreUnavailable
 from tests.support.federations.federation import Federation
 
 

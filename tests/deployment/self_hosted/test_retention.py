@@ -8,14 +8,14 @@ from fedbucket.aggregator.inspection import verify
 from fedbucket.aggregator.next_model import read_pruned
 from fedbucket.aggregator.rounds import Parent, aggregate
 from fedbucket.client.rounds import train
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import LedgerError, NotFound, Refused
-from fedbucket.exchange.records import Pruned, RemovedUpdate
-from fedbucket.exchange.stores import ObjectInfo, PrunableStore, Store, open_store
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.operations.retention import list_removable_updates, prune
-from fedbucket.report.bucket import read_bucket
+from fedbucket.deployment.self_hosted.retention import list_removable_updates, prune
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import LedgerError, NotFound, Refused
+from fedbucket.protocol.records import Pruned, RemovedUpdate
+from fedbucket.protocol.stores import ObjectInfo, PrunableStore, Store, open_store
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.reports.content.bucket import read_bucket
 from tests.support.federations.arithmetic import FIRST, trained, update_file
 from tests.support.federations.federation import Federation
 from tests.support.servers import emulators

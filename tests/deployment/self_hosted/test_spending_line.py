@@ -9,11 +9,11 @@ from fedbucket.client.ledger.holdout_rules import DisjointSets
 from fedbucket.client.ledger.ledger import ENTRY, Ledger, Spending, events_of
 from fedbucket.client.ledger.without_dp import record_without_dp
 from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps, epsilon, epsilon_without_masks
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.guarantee import if_masks_fail
-from fedbucket.exchange.weights import layout
-from fedbucket.operations.client_loop import Participation, describe_spending
+from fedbucket.deployment.self_hosted.client_loop import Participation, describe_spending
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.privacy.guarantee import if_masks_fail
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST
 from tests.support.federations.private import DELTA, Private, agreed
 from tests.support.stores.watched import Crash, CrashingStore

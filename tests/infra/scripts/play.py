@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 from fedbucket.aggregator.rounds import sweep
-from fedbucket.deployment.parent_side import deployed
-from fedbucket.exchange.settings import ParentSettings
+from fedbucket.deployment.runtime.parent_side import deployed
+from fedbucket.protocol.settings import ParentSettings
 
 ROUNDS = 3
 

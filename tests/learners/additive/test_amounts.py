@@ -7,17 +7,17 @@ import onnxruntime
 import pandas as pd
 import pytest
 
-from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
-from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.learners.additive.baseline import fit_sites_without_noise
 from fedbucket.learners.additive.kind import AdditiveKind
 from fedbucket.learners.evaluation.presentation import _list_warnings
 from fedbucket.learners.evaluation.total_sums import RATIO, SHARE_ABOVE_CAP
+from fedbucket.learners.prediction.onnx_export import to_onnx
 from fedbucket.learners.sums.learner import Study, Total
 from fedbucket.learners.sums.plans import learner_for
-from fedbucket.models.onnx_export import to_onnx
-from fedbucket.tables.columns import Split
-from fedbucket.tables.fitness import assess
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, columns_of, table_of, write_csv
 
 INPUTS = {"risk": NUMERIC, "size": NUMERIC, "years": NUMERIC}

@@ -7,14 +7,14 @@ import pytest
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.client.consortium.tasks import Installed, find_task
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.client.studies.tasks import Installed, find_task
-from fedbucket.deployment.sites import open_site
-from fedbucket.exchange.errors import ConsentRefused, InvalidTensorFile, TaskError, UnsupportedModel
-from fedbucket.exchange.weights import layout
+from fedbucket.deployment.runtime.sites import open_site
 from fedbucket.learners.arrays.detection import is_array_task
 from fedbucket.learners.site import SiteAccess
-from fedbucket.operations.start import first_model
+from fedbucket.protocol.errors import ConsentRefused, InvalidTensorFile, TaskError, UnsupportedModel
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.propose.start import first_model
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 from tests.support.studies.consortium import TASK as DIGEST
 from tests.support.studies.consortium import Consortium

@@ -11,12 +11,12 @@ import pytest
 
 import fedbucket
 from examples.masked import mask
-from fedbucket.cloud.packaging import package
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.weights import layout
-from fedbucket.scaffold import new_federation
-from fedbucket.scaffold.templates import TEMPLATES
+from fedbucket.deployment.cloud.packaging import package
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.create import new_federation
+from fedbucket.studies.create.templates import TEMPLATES
 from tests.support.patience import PATIENCE
 from tests.support.studies.member_folders import MemberFolders
 
@@ -40,7 +40,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from click.testing import CliRunner
 import fedbucket
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 
 assert find_spec("torch") is None
 
@@ -57,8 +57,8 @@ print(json.dumps(model.predict([[-2, 0, 0, 0, 0, 0, 0, 2], [2, 0, 0, 0, 0, 0, 0,
 """
 DEPLOY = """
 from fedbucket.aggregator import rounds
-from fedbucket.exchange.settings import read_federation
-from fedbucket.exchange.stores import open_store
+from fedbucket.protocol.settings import read_federation
+from fedbucket.protocol.stores import open_store
 
 parent, clients = Path("parent").resolve().as_uri(), sorted(Path("risk/clients").glob("*.toml"))
 cli("start", "risk/federation.toml", "--parent", parent, "--task", "risk/task.py")

@@ -16,16 +16,16 @@ from fedbucket.client.checkpoints import Checkpoints, Pace
 from fedbucket.client.data import with_any_names
 from fedbucket.client.input_checks import check_data
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AccessDenied, StoreUnavailable, TaskError, TrainingPaused, VersionMismatch
-from fedbucket.exchange.settings import FederationSettings, read_client, read_federation, validate
-from fedbucket.exchange.stores import exists, open_store
-from fedbucket.exchange.stores.cloud import CloudStore
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.sums import SUM
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AccessDenied, StoreUnavailable, TaskError, TrainingPaused, VersionMismatch
+from fedbucket.protocol.settings import FederationSettings, read_client, read_federation, validate
+from fedbucket.protocol.stores import exists, open_store
+from fedbucket.protocol.stores.cloud import CloudStore
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.sums import SUM
 from tests.support.learners.tiny_encoders import save_encoder, write_images
 from tests.support.studies.member_folders import run
 from tests.support.studies.parties import Parties

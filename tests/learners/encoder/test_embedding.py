@@ -11,18 +11,18 @@ pytest.importorskip("transformers")
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import Checkpoints, Pace
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import TaskError, TrainingPaused
-from fedbucket.exchange.settings import read_client, read_federation
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.sums import SUM
 from fedbucket.learners.encoder.files import pin_encoder, read_pinned
 from fedbucket.learners.encoder.network import Network
 from fedbucket.learners.encoder.proposal import EncoderRequest
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
-from fedbucket.scaffold.trial import federation_from
-from fedbucket.tables.columns import read_split
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import TaskError, TrainingPaused
+from fedbucket.protocol.settings import read_client, read_federation
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.sums import SUM
+from fedbucket.studies.create.trial import federation_from
+from fedbucket.tables.rows.columns import read_split
 from tests.support.learners.tiny_encoders import embed, save_encoder, write_images
 
 pytestmark = pytest.mark.lengthy

@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 
 from benchmarks.training.encoders import NOISES, embedding_table, fit_and_measure
-from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
 from fedbucket.learners.encoder import learner as head_learner
 from fedbucket.learners.encoder.head import Head
 from fedbucket.learners.sums.learner import Study, Total, run_in_memory
 from fedbucket.learners.sums.plans import learner_for
-from fedbucket.tables.columns import Columns, Split
+from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.tables.rows.columns import Columns, Split
 from tests.support.learners.sensitivity import largest_moves
 
 PRIVATE = NOISES["ε = 4, secure aggregation"]

@@ -13,7 +13,7 @@ pytest.importorskip("huggingface_hub")
 pytestmark = pytest.mark.lengthy
 
 FETCH = """
-from fedbucket.exchange.errors import TaskError
+from fedbucket.protocol.errors import TaskError
 from fedbucket.learners.encoder.files import pin_encoder
 for name in ("gated", "unlicensed", "absent", "limited"):
     try:

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fedbucket.exchange.errors import UnreadableInput
 from fedbucket.learners.encoder import images
 from fedbucket.learners.encoder.images import decode_image, read_image_file
-from fedbucket.tables.sources import read_names, read_raw
+from fedbucket.protocol.errors import UnreadableInput
+from fedbucket.tables.formats.sources import read_names, read_raw
 
 GREY = np.arange(0, 240, 10, dtype=np.uint8).reshape(4, 6)
 

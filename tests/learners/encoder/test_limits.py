@@ -8,11 +8,11 @@ import pytest
 
 pytest.importorskip("transformers")
 
-from fedbucket.exchange.errors import TaskError
 from fedbucket.learners.encoder.cache import EmbeddingCache
 from fedbucket.learners.encoder.embedder import Embedder
 from fedbucket.learners.encoder.files import pin_encoder
 from fedbucket.learners.encoder.limits import limit_text_length
+from fedbucket.protocol.errors import TaskError
 
 pytestmark = pytest.mark.lengthy
 

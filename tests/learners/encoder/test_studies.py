@@ -12,11 +12,11 @@ import pytest
 pytest.importorskip("transformers")
 
 import fedbucket
-from fedbucket.client.studies.tasks import Installed, find_task
-from fedbucket.exchange.errors import ConsentRefused
-from fedbucket.exchange.settings import read_federation
+from fedbucket.client.consortium.tasks import Installed, find_task
 from fedbucket.learners.encoder.proposal import DEFAULT_ENCODERS
-from fedbucket.tables.columns import read_split
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.settings import read_federation
+from fedbucket.tables.rows.columns import read_split
 from tests.support.learners.tiny_encoders import write_images, write_notes
 from tests.support.studies.member_folders import MemberFolders, read_json, run, text
 
@@ -111,7 +111,7 @@ def test_a_consortium_classifies_texts_with_its_own_copies_and_a_parent_without_
     verify = [
         sys.executable,
         "-c",
-        f"{without_torch}; fedbucket.commands.main()",
+        f"{without_torch}; fedbucket.ui.cli.main()",
         "verify",
         "--parent",
         grove.bucket.url,

@@ -10,11 +10,11 @@ pytest.importorskip("transformers")
 
 from huggingface_hub import hf_hub_download
 
-from fedbucket.exchange.settings import read_federation
 from fedbucket.learners.encoder.files import pin_encoder, read_pinned
 from fedbucket.learners.encoder.network import Network
 from fedbucket.learners.encoder.proposal import DEFAULT_ENCODERS
 from fedbucket.learners.encoder.scripts import MULTILINGUAL_ENCODER, warn_of_script
+from fedbucket.protocol.settings import read_federation
 from tests.support.learners.tiny_encoders import save_encoder, write_notes
 from tests.support.studies.member_folders import read_json, run, text
 

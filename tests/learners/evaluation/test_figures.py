@@ -6,7 +6,6 @@ from scipy.special import expit, softmax
 from sklearn.metrics import log_loss, r2_score, roc_auc_score
 
 from benchmarks.tables.coverage import judge_evaluation, summarise_trials
-from fedbucket.audit.hostile_tables import hostile_state
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.figures import SHARES
@@ -14,6 +13,7 @@ from fedbucket.learners.evaluation.risk_bins import RiskBins
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import RiskCounts, RiskSums, read_risk_counts
 from fedbucket.learners.sums.learner import Total
+from fedbucket.studies.audit.hostile_tables import hostile_state
 
 LOUD, DEFAULT = 7.5, 2.2  # the noise of four clients at ε = 1 and 4
 LOGITS = {  # the true log-odds, and the predicted ones

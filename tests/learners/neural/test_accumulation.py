@@ -5,8 +5,8 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from fedbucket.exchange.errors import SettingsError
 from fedbucket.learners.neural.accumulation import limit_micro_batch
+from fedbucket.protocol.errors import SettingsError
 from tests.support.neural.tasks import make_task, separable, study, train_rounds
 
 X, Y = separable()

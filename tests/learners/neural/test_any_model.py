@@ -10,14 +10,14 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset, default_collate
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.learners.neural.correct_count import count_correct
+from fedbucket.learners.neural.assessment.scoring import score, score_constant
+from fedbucket.learners.neural.checks.round_time import RoundTimer
 from fedbucket.learners.neural.local_training import initial_model
 from fedbucket.learners.neural.per_example.supported_layers import start_training
-from fedbucket.learners.neural.private_training import digest_rows, private_rows
-from fedbucket.learners.neural.round_time import RoundTimer
-from fedbucket.learners.neural.scoring import score, score_constant
+from fedbucket.learners.neural.privacy.correct_count import count_correct
+from fedbucket.learners.neural.privacy.private_training import digest_rows, private_rows
 from fedbucket.learners.neural.weights import load_into
+from fedbucket.protocol.errors import TaskError
 from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, trainer
 from tests.support.settings import client_settings
 

@@ -8,12 +8,12 @@ import torch
 
 import fedbucket
 from fedbucket.aggregator.rounds import start
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.public import BASE
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.local_training import initial_model
 from fedbucket.learners.neural.snapshots import tensors_of
-from fedbucket.operations.start import first_model
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.public import BASE
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.propose.start import first_model
 from tests.support.federations.federation import Federation
 from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import federation_settings

@@ -9,14 +9,14 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural import frozen_weights, tensor_digests
 from fedbucket.learners.neural.local_training import initial_model
 from fedbucket.learners.neural.tensor_digests import checksum_of, digest_of, has_values
 from fedbucket.learners.neural.weights import arrays_of
 from fedbucket.local.run import run_federation
-from fedbucket.scaffold import new_federation
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.create import new_federation
 from tests.support.neural.tasks import assignment, make_task, separable, study, trainer
 
 VALUES = torch.arange(210.0).reshape(5, 6, 7).sin() * 100

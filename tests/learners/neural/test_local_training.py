@@ -17,10 +17,10 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.data import data_source
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import TaskError, UnsupportedModel
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.protocol.errors import TaskError, UnsupportedModel
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 from tests.support.federations.federation import Federation
 from tests.support.neural.local_training import assigned, learning, no_noise
 from tests.support.neural.task_file import task, write_data, write_task

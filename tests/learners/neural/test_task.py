@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.settings import TrainSettings
 from fedbucket.learners.neural.task import load_task
 from fedbucket.learners.neural.training import evaluate, fit
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.task_file import TASK, task, write_data, write_task
 
 STEP = TrainSettings(learning_rate=0.1, batch_size=4)

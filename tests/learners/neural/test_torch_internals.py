@@ -11,10 +11,10 @@ from torch import nn
 from torch.distributions import Distribution, Normal
 from torch.nn.functional import cross_entropy
 
-from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.learners.neural import torch_internals
 from fedbucket.learners.neural.per_example import layer_hooks
 from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics
+from fedbucket.protocol.errors import UnsupportedModel
 from tests.repository.imports import ROOT, production
 from tests.support.neural.clipped import clipped_gradient_sum
 from tests.support.patience import PATIENCE

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from torch.nn import BatchNorm1d, Dropout, Linear, Module, Sequential
 from torch.utils.data import TensorDataset
 
-from fedbucket.exchange.settings import TrainSettings
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import derive_seed, evaluate, fit, seed_secretly
+from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.task_file import task
 
 # Least squares: the loss is the mean of (x·w + b − y)², its gradient is known.

@@ -6,9 +6,9 @@ import safetensors.torch
 import torch
 from torch.nn import BatchNorm1d, Linear, Module, Sequential
 
-from fedbucket.exchange.errors import InvalidTensorFile, TaskError
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.weights import arrays_of, floating, load_into
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError
+from fedbucket.protocol.weights import layout
 from tests.support.neural.modules import module_file
 
 

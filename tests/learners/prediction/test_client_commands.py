@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from fedbucket.exchange.settings import read_federation
+from fedbucket.protocol.settings import read_federation
 from tests.support.deployment.finished_client import deploy, without_torch
 from tests.support.learners.table_studies import cli, predicted
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import fedbucket
-from fedbucket.exchange.errors import TaskError
+from fedbucket.protocol.errors import TaskError
 from tests.support.learners.table_studies import outputs, predicted, rows, write_study, write_table
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* values :UserWarning")

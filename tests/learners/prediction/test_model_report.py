@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 import fedbucket
-from fedbucket.commands.results import results_in_words
 from fedbucket.learners.additive.effects import list_effects
-from fedbucket.report.page import render
-from fedbucket.results.comparison import metric_order
-from fedbucket.results.intervals import Estimate
-from fedbucket.results.rounding import format_ratio
-from fedbucket.runs.folder import RunFolder
+from fedbucket.learners.results.comparison import metric_order
+from fedbucket.learners.results.intervals import Estimate
+from fedbucket.learners.results.rounding import format_ratio
+from fedbucket.reports.render.page import render
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.ui.cli.output.results import results_in_words
 from tests.support.learners.table_studies import cli, write_study
 from tests.support.ui.chromium import PHONE, browser, open_all, show  # noqa: F401 - fixtures
 

@@ -11,9 +11,9 @@ import pytest
 from onnx import TensorProto, helper
 
 import fedbucket
-from fedbucket.models.onnx_dates import can_parse, parse_dates
-from fedbucket.models.onnx_graph import Graph
-from fedbucket.tables.cells import day
+from fedbucket.learners.prediction.onnx_dates import can_parse, parse_dates
+from fedbucket.learners.prediction.onnx_graph import Graph
+from fedbucket.tables.formats.cells import day
 from tests.support.learners.table_studies import (
     AWKWARD,
     EVERY_MODEL,

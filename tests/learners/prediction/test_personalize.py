@@ -9,16 +9,16 @@ import pytest
 import torch
 
 import fedbucket
-from fedbucket.commands.results import results_in_words
-from fedbucket.exchange.errors import InvalidTensorFile, TaskError
-from fedbucket.exchange.settings import read_federation
 from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.results.comparison import client_result
+from fedbucket.learners.results.gains import who_loses
 from fedbucket.learners.tasks.initial_weights import given_weights
 from fedbucket.local.simulator import Simulator
-from fedbucket.operations.personalization import refuse_unless_personalizable
-from fedbucket.results.comparison import client_result
-from fedbucket.results.gains import who_loses
-from fedbucket.runs.folder import RunFolder
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError
+from fedbucket.protocol.settings import read_federation
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.studies.evaluate.personalization import refuse_unless_personalizable
+from fedbucket.ui.cli.output.results import results_in_words
 from tests.support.deployment.finished_client import deploy, without_torch
 from tests.support.learners.table_studies import cli, outputs, predicted, rows, write_study, write_table
 

@@ -11,16 +11,16 @@ import pytest
 import torch
 
 import fedbucket
-from fedbucket.exchange.settings import read_federation
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.evaluation.table_metrics import auc
-from fedbucket.tables.encoding import read_rows
-from fedbucket.tables.reading import read_text_blocks_to_score
+from fedbucket.protocol.settings import read_federation
+from fedbucket.protocol.weights import layout
+from fedbucket.tables.formats.reading import read_text_blocks_to_score
+from fedbucket.tables.rows.encoding import read_rows
 from tests.support.learners.table_studies import AWKWARD, EVERY_MODEL, cli, outputs, predicted, rows, write_table
 
 
 def test_every_row_is_scored_in_order_across_blocks(trained, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedbucket.tables.reading._ROWS", 70)
+    monkeypatch.setattr("fedbucket.tables.formats.reading._ROWS", 70)
     content = list(rows(300, seed=5))
     scored = predicted(trained(), write_table(tmp_path / "new.csv", content), "--keep", "id", "--keep", "outcome")
     assert list(scored[0]) == ["id", "outcome", "prediction", "probability_no", "probability_yes"]
@@ -134,7 +134,7 @@ def test_a_damaged_model_is_refused(trained, awkward, damage):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("model", ["additive", "logistic"])
 def test_a_pipe_is_scored_without_torch(trained, model):
-    code = "import sys; sys.modules['torch'] = None; from fedbucket.commands import main; main()"
+    code = "import sys; sys.modules['torch'] = None; from fedbucket.ui.cli import main; main()"
     command = [sys.executable, "-c", code, "predict", trained(model), "/dev/stdin"]
     assert (
         len(subprocess.run(command, input=AWKWARD, capture_output=True, text=True, check=True).stdout.splitlines()) == 8

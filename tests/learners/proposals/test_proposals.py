@@ -7,17 +7,17 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from fedbucket.consortium.study_plan import StudyRequest, plan_first_study
-from fedbucket.exchange.errors import RequestError
-from fedbucket.exchange.settings import read_toml
-from fedbucket.exchange.settings.validation import Score
 from fedbucket.learners.kinds import REQUESTS, kind_of
 from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.proposals.request import Scope
-from fedbucket.learners.regression.proposal import RegressionRequest
+from fedbucket.learners.regression.planning.proposal import RegressionRequest
 from fedbucket.learners.statistics.proposal import StatisticsRequest
 from fedbucket.learners.validation.proposal import ValidationRequest
-from fedbucket.scaffold.trial import write_federation
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.settings import read_toml
+from fedbucket.protocol.settings.tables.validation import Score
+from fedbucket.studies.create.trial import write_federation
+from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
 from tests.support.learners.members import MEMBERS, SITES
 
 EXACT = {"privacy": {"mechanism": "none"}}
@@ -158,7 +158,7 @@ def test_an_error_names_the_field_and_no_flag(draft, analysis, scope, field):
 @pytest.mark.lengthy
 def test_the_requests_are_made_without_the_command_line():
     code = (
-        "import sys, fedbucket.consortium.study_plan, fedbucket.scaffold.trial\n"
+        "import sys, fedbucket.studies.propose.study_plan, fedbucket.studies.create.trial\n"
         "from fedbucket.learners.kinds import request_named\n"
         f"[request_named(model) for model in {[None, *REQUESTS]}]\n"
         "print('click' in sys.modules)"

@@ -9,10 +9,10 @@ import statsmodels.api as sm
 import statsmodels.formula.api as smf
 
 from benchmarks.tables.regression import fit_sites, simulated_table
-from fedbucket.exchange.errors import TaskError
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.sums.wide_sums import narrow, widen
+from fedbucket.protocol.errors import TaskError
 from tests.support.learners.regression import TERMS, assert_equals_reference, pool, simulate_sites
 
 FAMILIES = {"gaussian": sm.families.Gaussian, "binomial": sm.families.Binomial, "poisson": sm.families.Poisson}

@@ -5,9 +5,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedbucket.results import rounding
-from fedbucket.results.flow import add_counts
-from fedbucket.results.intervals import around, between
+from fedbucket.learners.results import rounding
+from fedbucket.learners.results.flow import add_counts
+from fedbucket.learners.results.intervals import around, between
 
 
 def plain(text):

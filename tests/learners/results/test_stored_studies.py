@@ -13,10 +13,10 @@ from zipfile import ZipFile
 import docx
 import pytest
 
-from fedbucket.commands.results import MOST_LINES, results_in_words
-from fedbucket.report.serving import page_server, render_recorded
-from fedbucket.runs.folder import RunFolder
-from fedbucket.runs.lookup import recorded
+from fedbucket.reports.render.serving import page_server, render_recorded
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.lookup import recorded
+from fedbucket.ui.cli.output.results import MOST_LINES, results_in_words
 from tests.compatibility.make_fixtures import open_fixture
 from tests.compatibility.table_studies import CONSORTIUMS, COUNTING, STUDIES
 from tests.support.studies.member_folders import run

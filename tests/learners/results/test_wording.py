@@ -12,13 +12,13 @@ import pytest
 import statsmodels.formula.api as smf
 
 import fedbucket
-from fedbucket.exchange.settings import read_federation
-from fedbucket.report.text import COLUMNS, describe_table
-from fedbucket.report.word import write_document
-from fedbucket.results.exhibits import Row, Table
-from fedbucket.results.names import Names
-from fedbucket.results.study import StudyResult
-from fedbucket.runs.lookup import recorded
+from fedbucket.learners.results.exhibits import Row, Table
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.study import StudyResult
+from fedbucket.protocol.settings import read_federation
+from fedbucket.reports.render.text import COLUMNS, describe_table
+from fedbucket.reports.render.word import write_document
+from fedbucket.reports.runs.lookup import recorded
 from tests.support.data.tables import PATIENTS, PRIVACY, schema, table_settings
 from tests.support.studies.member_folders import run
 

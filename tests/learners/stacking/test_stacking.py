@@ -7,18 +7,18 @@ import numpy as np
 import pytest
 from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 
-from fedbucket.exchange.errors import InvalidTensorFile
-from fedbucket.exchange.model_file import read_model_file
-from fedbucket.exchange.settings import Table, validate
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.additive.baseline import fit_without_noise
 from fedbucket.learners.additive.kind import AdditiveKind
 from fedbucket.learners.additive.personalization import personalize_additive
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.personalization import Personalized, dump_personalized
 from fedbucket.learners.stacking.own_models import fit_own_models, fit_pooled_boosting
-from fedbucket.tables.columns import Columns
-from fedbucket.tables.training_rows import read_training_rows
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.model_file import read_model_file
+from fedbucket.protocol.settings import Table, validate
+from fedbucket.protocol.weights import layout
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.training_rows import read_training_rows
 
 pytestmark = pytest.mark.lengthy
 LEVELS = ["", "ny", "abcdef"]

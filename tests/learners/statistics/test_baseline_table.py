@@ -7,15 +7,15 @@ import numpy as np
 import pytest
 
 from benchmarks.tables.coverage import summarise_trials, tabulate_repeatedly
-from fedbucket.exchange.errors import SettingsError
+from fedbucket.learners.results.stored_tables import parse_field
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.baseline_cells import Baseline
 from fedbucket.learners.statistics.estimates import Counting, count_error
 from fedbucket.learners.statistics.summaries import BinnedColumn
 from fedbucket.learners.sums.learner import run_in_memory
-from fedbucket.report.downloads import format_csv
-from fedbucket.results.stored_tables import parse_field
-from fedbucket.tables.columns import Split
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.reports.render.downloads import format_csv
+from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, PATIENTS, PRIVACY, columns_of, patients, schema, table_settings
 
 ROWS = patients(2400, np.random.default_rng(0))

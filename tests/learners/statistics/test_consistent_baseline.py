@@ -6,21 +6,21 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedbucket.exchange.settings.cohort import Baseline
 from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.proposals.request import Scope
+from fedbucket.learners.results.intervals import around, between
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.rounding import format_by_margin, format_count, margin_of
+from fedbucket.learners.results.stored_tables import parse_field
 from fedbucket.learners.statistics import baseline_cells
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.estimates import counting
 from fedbucket.learners.statistics.table_one import TableOne
 from fedbucket.learners.sums.learner import run_in_memory
 from fedbucket.learners.sums.plans import forecast_study
-from fedbucket.results.intervals import around, between
-from fedbucket.results.names import Names
-from fedbucket.results.rounding import format_by_margin, format_count, margin_of
-from fedbucket.results.stored_tables import parse_field
-from fedbucket.scaffold.trial import draft_trial
-from fedbucket.tables.columns import read_split
+from fedbucket.protocol.settings.tables.cohort import Baseline
+from fedbucket.studies.create.trial import draft_trial
+from fedbucket.tables.rows.columns import read_split
 from tests.support.studies.member_folders import run
 
 pytestmark = pytest.mark.lengthy

@@ -11,7 +11,7 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.estimates import counting, histograms
 from fedbucket.learners.sums.learner import Total
-from fedbucket.tables.columns import Split
+from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, PATIENTS, TableFederation, columns_of, schema, table_settings
 
 DRAW = np.random.default_rng(0)

@@ -7,10 +7,6 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import main
-from fedbucket.exchange.errors import LimitExceeded, TaskError
-from fedbucket.exchange.settings import read_federation
-from fedbucket.exchange.sums import Total
 from fedbucket.learners.regression.exact import ExactLearner
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.statistics.exact import ExactStatisticsLearner
@@ -19,8 +15,12 @@ from fedbucket.learners.sums.plans import learner_of, sum_kind_of
 from fedbucket.learners.sums.scale import find_block_obstacle, judge_size
 from fedbucket.learners.sums.table_sums import TableSums
 from fedbucket.learners.sums.wide_sums import DIGITS, narrow
-from fedbucket.tables import parsing
+from fedbucket.protocol.errors import LimitExceeded, TaskError
+from fedbucket.protocol.settings import read_federation
+from fedbucket.protocol.sums import Total
 from fedbucket.tables.blocks.table import BlockRows, MemoryRows
+from fedbucket.tables.rows import parsing
+from fedbucket.ui.cli import main
 from tests.support.data.blocks import client_with, sum_round, use_tiny_blocks, visits, write_parts
 from tests.support.data.tables import NUMERIC, schema, table_settings
 

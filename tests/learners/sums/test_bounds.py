@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
-from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
-from fedbucket.exchange.errors import InvalidTensorFile
 from fedbucket.learners.additive import fit_sums
 from fedbucket.learners.sums.learner import Study, Total
 from fedbucket.learners.sums.plans import learner_for
-from fedbucket.tables.columns import Split
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import table_of
 from tests.support.learners.sensitivity import INPUTS, largest_moves
 

@@ -9,7 +9,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from fedbucket.learners.kinds import kind_of
-from fedbucket.report.reader import read_findings
+from fedbucket.reports.content.reader import read_findings
 from tests.support.data.tables import NUMERIC, TableFederation, schema, table_settings
 
 COLUMNS = {"age": NUMERIC, "ph": NUMERIC, "ward": {"kind": "category", "levels": ["a", "b"]}}

@@ -4,14 +4,14 @@ import numpy as np
 import pytest
 
 from fedbucket.client.assignment import Assignment
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.settings import Agreement, ClientSettings
-from fedbucket.exchange.sums import SUM
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
-from fedbucket.operations.start import first_table_model
-from fedbucket.operations.table_check import check_table, describe_findings
-from fedbucket.tables.fitness import assess
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import Agreement, ClientSettings
+from fedbucket.protocol.sums import SUM
+from fedbucket.studies.check.table_check import check_table, describe_findings
+from fedbucket.studies.propose.start import first_table_model
+from fedbucket.tables.checks.fitness import assess
 from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_settings
 
 INPUTS = {"age": NUMERIC, "days": NUMERIC, "ward": {"kind": "category", "levels": ["a", "b", "c", "empty"]}}

@@ -3,15 +3,15 @@
 import numpy as np
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.sums import Total
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.plans import learner_of
 from fedbucket.learners.sums.row_changes import counts_differ, list_compared_models
 from fedbucket.learners.sums.row_flow import FATES
-from fedbucket.report.bucket import read_bucket
-from fedbucket.report.reader import read_result
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.sums import Total
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.content.reader import read_result
 from tests.support.data.tables import PATIENTS, PRIVACY, TableFederation, patients, schema, table_settings, write_csv
 from tests.support.federations.sum_rounds import NO_PRIVACY, run_with_absences
 

@@ -6,14 +6,14 @@ from zipfile import ZipFile
 
 import pytest
 
-from fedbucket.client.studies.tasks import list_approvable_files, list_task_files
-from fedbucket.cloud.member_package import add_tasks, build_package
-from fedbucket.cloud.packaging import package
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import RunStopped, SettingsError, TaskError
+from fedbucket.client.consortium.tasks import list_approvable_files, list_task_files
+from fedbucket.deployment.cloud.member_package import add_tasks, build_package
+from fedbucket.deployment.cloud.packaging import package
 from fedbucket.learners.arrays.task import load_array_task
 from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.local.preflight import refuse_differing_copies
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import RunStopped, SettingsError, TaskError
 from tests.support.learners.task_projects import PROJECT, digest, write
 
 

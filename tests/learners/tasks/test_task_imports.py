@@ -7,8 +7,8 @@ from zipfile import ZipFile
 
 import pytest
 
-from fedbucket.exchange.errors import TaskError
 from fedbucket.learners.arrays.task import load_array_task
+from fedbucket.protocol.errors import TaskError
 from tests.support.learners.task_projects import digest, write
 
 HEAD = "import importlib, importlib.util, sys\nfrom pathlib import Path\nHERE = Path(__file__).parent\n"

@@ -10,10 +10,10 @@ import pandas as pd
 import pytest
 import xgboost
 
-from fedbucket.exchange.errors import InvalidTensorFile
-from fedbucket.exchange.model_file import TableModelFile
+from fedbucket.learners.prediction.onnx_export import oldest_runtime, to_onnx
 from fedbucket.learners.trees.table_model import load_trees
-from fedbucket.models.onnx_export import oldest_runtime, to_onnx
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.model_file import TableModelFile
 from tests.support.learners.forests import INPUTS, fit, generate, tree_table
 
 BOUNDED = INPUTS | {"b": {"kind": "numeric", "range": [5000.0, 90_000.0], "missing": 20_000.0}}

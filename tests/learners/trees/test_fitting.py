@@ -4,14 +4,14 @@ import numpy as np
 import pytest
 from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 
-from fedbucket.exchange.errors import InvalidTensorFile, SettingsError, TaskError
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.sums.learner import Study
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.learners.trees import learner as learner_module
 from fedbucket.learners.trees.histograms import STEP
 from fedbucket.learners.trees.learner import TreesLearner
-from fedbucket.tables.columns import Split
+from fedbucket.protocol.errors import InvalidTensorFile, SettingsError, TaskError
+from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, columns_of
 from tests.support.learners.forests import fit, generate, tree_table
 

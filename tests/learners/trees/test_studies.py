@@ -7,8 +7,8 @@ import pytest
 
 import fedbucket
 from fedbucket.aggregator.inspection import verify
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import read_federation
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import read_federation
 from tests.support.data.tables import PATIENTS, TableFederation, schema, table_settings
 from tests.support.learners.forests import generate
 from tests.support.studies.member_folders import TABLE, MemberFolders, read_json, run, text

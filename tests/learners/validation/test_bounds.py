@@ -3,16 +3,16 @@
 import numpy as np
 import pytest
 
-from fedbucket.audit.hostile_tables import hostile_state, made_up_rows
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import InvalidTensorFile
-from fedbucket.exchange.model_file import model_file
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.learner import Study, Total, run_in_memory
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.learners.validation import classes
 from fedbucket.learners.validation.predictions import PINNED, pack_file
-from fedbucket.tables.columns import Split, join_columns
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.model_file import model_file
+from fedbucket.studies.audit.hostile_tables import hostile_state, made_up_rows
+from fedbucket.tables.rows.columns import Split, join_columns
 from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_of, table_settings
 
 INPUTS = {"a": NUMERIC, "p": {"kind": "numeric", "range": [0, 1]}, "ward": {"kind": "category", "levels": ["a", "b"]}}

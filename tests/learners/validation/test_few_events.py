@@ -10,9 +10,9 @@ from statsmodels.stats.proportion import proportion_confint
 
 from benchmarks.tables.few_events import RISKS, judge_sites
 from benchmarks.tables.validation import ALL, make_table, run_study
+from fedbucket.learners.results.few_events import estimate_event_ratio, estimate_share, find_poisson_limits
+from fedbucket.learners.results.intervals import around
 from fedbucket.learners.validation.results import ValidationResults
-from fedbucket.results.few_events import estimate_event_ratio, estimate_share, find_poisson_limits
-from fedbucket.results.intervals import around
 from tests.support.data.tables import columns_of
 
 RATIO = "observed_over_expected"

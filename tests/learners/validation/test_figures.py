@@ -15,9 +15,9 @@ from benchmarks.tables.validation import (
     make_table,
     run_study,
 )
-from fedbucket.results.intervals import around
-from fedbucket.results.pooling import pool
-from fedbucket.tables.columns import join_columns
+from fedbucket.learners.results.intervals import around
+from fedbucket.learners.results.pooling import pool
+from fedbucket.tables.rows.columns import join_columns
 from tests.support.data.tables import columns_of
 
 TABLES = {

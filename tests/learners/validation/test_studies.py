@@ -10,9 +10,9 @@ from scipy.special import expit
 from sklearn.metrics import brier_score_loss, roc_auc_score
 
 import fedbucket
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.versions import read_requirement
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.versions import read_requirement
 from tests.support.data.tables import PATIENTS, schema, table_settings
 from tests.support.studies.member_folders import ROWS, TABLE, MemberFolders, read_json, run, text
 

@@ -11,8 +11,8 @@ from threading import RLock
 from types import SimpleNamespace
 from typing import Any, cast
 
-from fedbucket.emulators.events.calls import Caller, Failed, Request
-from fedbucket.emulators.hosts.functions import Host
+from fedbucket.local.emulators.events.calls import Caller, Failed, Request
+from fedbucket.local.emulators.hosts.functions import Host
 from tests.support.patience import PATIENCE
 
 ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}"

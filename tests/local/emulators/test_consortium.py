@@ -9,8 +9,8 @@ import pytest
 import emulation
 from emulation.consortium import MEMBERS, STUDIES, Subject, run_consortium
 from fedbucket.client.data import with_any_names
-from fedbucket.exchange.errors import RunStopped
-from fedbucket.exchange.stores import open_store
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.stores import open_store
 from tests.support.studies.member_folders import run
 
 

@@ -10,16 +10,16 @@ import pytest
 from safetensors.numpy import load_file
 
 import fedbucket
-from fedbucket.deployment.sites import open_site
-from fedbucket.emulators import azure_tools
-from fedbucket.emulators.hosts.ports import free_port
-from fedbucket.emulators.local_cloud import LocalCloud
-from fedbucket.emulators.run_folder import EmulatedRun, claim_folder
-from fedbucket.exchange.errors import RunStopped, StoreError
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.stores import open_store
+from fedbucket.deployment.runtime.sites import open_site
 from fedbucket.learners.site import SiteAccess
-from fedbucket.runs.folder import read_folder
+from fedbucket.local.emulators import azure_tools
+from fedbucket.local.emulators.hosts.ports import free_port
+from fedbucket.local.emulators.local_cloud import LocalCloud
+from fedbucket.local.emulators.run_folder import EmulatedRun, claim_folder
+from fedbucket.protocol.errors import RunStopped, StoreError
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.stores import open_store
+from fedbucket.reports.runs.folder import read_folder
 from tests.support.checkout import ROOT
 from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
 from tests.support.federations.connected import create, must, shifted
@@ -136,6 +136,6 @@ def test_without_its_environment_the_emulated_bucket_is_not_sought_in_a_real_clo
     for name in ("STORAGE_EMULATOR_HOST", "AZURE_STORAGE_CONNECTION_STRING"):
         monkeypatch.delenv(name, raising=False)
     for store in ("gcs.GcsStore", "azure.AzureStore"):
-        monkeypatch.setattr(f"fedbucket.exchange.stores.{store}", None)
+        monkeypatch.setattr(f"fedbucket.protocol.stores.{store}", None)
     with pytest.raises(StoreError, match=r"environment\.sh"):
         open_store(url)

@@ -11,14 +11,14 @@ import pytest
 from click.testing import CliRunner, Result
 
 from examples.masked import mask
-from fedbucket.commands import main
-from fedbucket.emulators import results
-from fedbucket.emulators.run import run_emulated
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import RunStopped
-from fedbucket.runs.folder import RunFolder
-from fedbucket.runs.journal import read_rounds
-from fedbucket.scaffold.trial import federation_from
+from fedbucket.local.emulators import results
+from fedbucket.local.emulators.run import run_emulated
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.journal import read_rounds
+from fedbucket.studies.create.trial import federation_from
+from fedbucket.ui.cli import main
 from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
 from tests.support.deployment.emulated import federation, needs_azurite
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 import emulation
-from fedbucket.exchange.errors import AlreadyExists
-from fedbucket.exchange.stores import open_store
+from fedbucket.protocol.errors import AlreadyExists
+from fedbucket.protocol.stores import open_store
 from tests.support.patience import PATIENCE
 from tests.support.stores.behind import behind
 

@@ -19,9 +19,9 @@ import pytest
 
 import emulation
 from emulation import DeliveryAttempt, Host, PubSub, Router, StorageQueue
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.triggers.events import ObjectCreated, from_event_grid, from_gcs
 from fedbucket.local.delivery import Chaos
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.triggers.events import ObjectCreated, from_event_grid, from_gcs
 from tests.support.patience import until
 from tests.support.stores.behind import behind
 

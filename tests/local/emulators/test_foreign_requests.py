@@ -6,8 +6,8 @@ from http.client import HTTPConnection
 
 import pytest
 
-from fedbucket.emulators.azure_tools import find_azurite
-from fedbucket.emulators.stores import processes
+from fedbucket.local.emulators.azure_tools import find_azurite
+from fedbucket.local.emulators.stores import processes
 from fedbucket.loopback import FOREIGN_REQUEST
 
 pytestmark = pytest.mark.lengthy

@@ -12,11 +12,11 @@ import pytest
 import emulation
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.rounds import Parent
-from fedbucket.cloud.packaging import package
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import exists, open_store
+from fedbucket.deployment.cloud.packaging import package
 from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import exists, open_store
 from tests.support.neural.task_file import task, write_data
 from tests.support.patience import until
 from tests.support.settings import federation_settings

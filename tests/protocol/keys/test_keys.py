@@ -6,9 +6,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.keys import Key
-from fedbucket.exchange.stores.protocol import is_key
+from fedbucket.protocol import keys
+from fedbucket.protocol.keys import Key
+from fedbucket.protocol.stores.protocol import is_key
 
 identifiers = st.from_regex(rf"\A{keys.IDENTIFIER}\Z").filter(str.isascii)
 folders = identifiers.filter(lambda name: name != "ledger")

@@ -7,7 +7,7 @@ import sys
 import pytest
 from mpmath import mp
 
-from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu, in_words, release_multiplier
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu, in_words, release_multiplier
 
 EPSILONS = [1e-3, 0.1, 1.0, 4.0, 8.0, 50.0, 600.0, 1e4, 1e8, 1e12]
 DELTAS = [0.1, 1e-3, 1e-5, 1e-10, 1e-15]
@@ -65,7 +65,7 @@ def test_an_epsilon_is_said_with_its_unit_its_adjacency_and_its_delta() -> None:
 
 def test_the_numbers_need_no_library() -> None:
     code = (
-        "import sys, fedbucket.exchange.guarantee, fedbucket.exchange.sensitivity;"
+        "import sys, fedbucket.protocol.privacy.guarantee, fedbucket.protocol.privacy.sensitivity;"
         "print([name for name in ('numpy', 'scipy', 'pydantic', 'torch') if name in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -5,9 +5,9 @@ import pytest
 
 from fedbucket.client.privacy.accounting import GaussianRelease, epsilon, epsilon_without_masks
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange.model_file import PRIVACY, model_file, read_model_file
-from fedbucket.exchange.promise import epsilon_if_masks_fail, promise
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.model_file import PRIVACY, model_file, read_model_file
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, promise
+from fedbucket.protocol.weights import layout
 from tests.support.data.tables import table_settings
 from tests.support.federations.masked import masked_settings
 from tests.support.settings import PRIVATE, federation_settings

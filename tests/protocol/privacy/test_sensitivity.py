@@ -4,14 +4,14 @@ import numpy as np
 import pytest
 import torch
 
-from fedbucket.exchange.sensitivity import (
+from fedbucket.learners.neural.privacy.private_steps import one_step
+from fedbucket.protocol.privacy.sensitivity import (
     client_sensitivity,
     example_sensitivity,
     one_step_sensitivity,
     output_perturbation_sensitivity,
     softmax_sensitivity,
 )
-from fedbucket.learners.neural.private_steps import one_step
 from tests.support.neural.clipped import in_order, without
 
 

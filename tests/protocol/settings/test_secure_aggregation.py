@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.masking.numbers import FixedPoint, fixed_point_of, largest_sum, noises, share_sd, threshold
-from fedbucket.exchange.noise import noise_sd
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.settings.secure_aggregation import SecureAggregation, honest_noises
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.masking.numbers import FixedPoint, fixed_point_of, largest_sum, noises, share_sd, threshold
+from fedbucket.protocol.privacy.noise import noise_sd
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, honest_noises
 from tests.support.federations.masked import FIVE, masked_settings
 from tests.support.settings import PRIVATE, federation_settings
 

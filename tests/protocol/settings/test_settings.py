@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedbucket.exchange.errors import InvalidDocument, SettingsError
-from fedbucket.exchange.settings import (
+from fedbucket.protocol.errors import InvalidDocument, SettingsError
+from fedbucket.protocol.settings import (
     AzureInGoogle,
     ClientSettings,
     FederationSettings,

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.exchange.errors import StoreError
-from fedbucket.exchange.stores import open_store
+from fedbucket.protocol.errors import StoreError
+from fedbucket.protocol.stores import open_store
 
 CONTRACT = Path(__file__).with_name("test_contract.py")
 

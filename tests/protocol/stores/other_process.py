@@ -6,8 +6,8 @@ It says on standard output that it is ready, and goes on when its standard input
 import json
 import sys
 
-from fedbucket.exchange.errors import AlreadyExists
-from fedbucket.exchange.stores import Store, open_store
+from fedbucket.protocol.errors import AlreadyExists
+from fedbucket.protocol.stores import Store, open_store
 
 STREAMED = 2**20  # bytes of every second object of a race
 

@@ -7,10 +7,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from azure.storage.blob import AccountSasPermissions, ResourceTypes, generate_account_sas
 
-from fedbucket.exchange.errors import AlreadyExists
-from fedbucket.exchange.settings import GoogleInAzure
-from fedbucket.exchange.stores import google_in_azure, open_store, parts
-from fedbucket.exchange.stores.azure import AzureStore
+from fedbucket.protocol.errors import AlreadyExists
+from fedbucket.protocol.settings import GoogleInAzure
+from fedbucket.protocol.stores import google_in_azure, open_store, parts
+from fedbucket.protocol.stores.azure import AzureStore
 from tests.support.stores import contract
 from tests.support.stores.backends import BACKENDS, Bucket
 
@@ -18,7 +18,7 @@ from tests.support.stores.backends import BACKENDS, Bucket
 @pytest.fixture
 def bucket(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bucket]:
     monkeypatch.setattr(AzureStore, "single", 0)
-    monkeypatch.setattr("fedbucket.exchange.stores.azure.PUT_BLOB_LIMIT", 0)
+    monkeypatch.setattr("fedbucket.protocol.stores.azure.PUT_BLOB_LIMIT", 0)
     monkeypatch.setattr(parts, "PART", 2**18)
     with BACKENDS["azure"].open(tmp_path_factory.mktemp("azure")) as opened:
         yield opened

@@ -5,11 +5,11 @@ from itertools import count
 
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import NotFound, ObjectTooLarge, StoreError, VersionMismatch
-from fedbucket.exchange.stores import exists
-from fedbucket.exchange.stores.cached import SMALL_OBJECT, ContentCache, StepView, locate
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import NotFound, ObjectTooLarge, StoreError, VersionMismatch
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.stores.cached import SMALL_OBJECT, ContentCache, StepView, locate
+from fedbucket.protocol.stores.memory import MemoryStore
 from tests.support.stores.watched import Counting, Crash, CrashingStore
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.exchange.stores import open_store
+from fedbucket.protocol.stores import open_store
 from tests.protocol.stores import conformance
 from tests.support.patience import PATIENCE
 from tests.support.servers.emulators import running

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.exchange.errors import (
+from fedbucket.protocol.errors import (
     AlreadyExists,
     DifferentContent,
     NotFound,
@@ -20,7 +20,7 @@ from fedbucket.exchange.errors import (
     StoreError,
     VersionMismatch,
 )
-from fedbucket.exchange.stores import exists, put
+from fedbucket.protocol.stores import exists, put
 from tests.protocol.stores import other_process
 from tests.support.patience import PATIENCE
 from tests.support.stores.backends import Bucket

@@ -23,10 +23,10 @@ from google.auth import _helpers
 
 from emulation.identities import LIFETIME, AppService, EntraId, GoogleSts, Issuer, Metadata, boundary, door
 from emulation.internet import Answer, Asked, Site, internet
-from fedbucket.exchange.errors import StoreError
-from fedbucket.exchange.settings import AzureInGoogle, GoogleInAzure, Identity
-from fedbucket.exchange.settings.identity import AzureInAzure
-from fedbucket.exchange.stores import (
+from fedbucket.protocol.errors import StoreError
+from fedbucket.protocol.settings import AzureInGoogle, GoogleInAzure, Identity
+from fedbucket.protocol.settings.identity import AzureInAzure
+from fedbucket.protocol.stores import (
     Store,
     _find_identity,
     azure,

@@ -3,9 +3,9 @@
 import pytest
 
 from fedbucket.client.data import fetch
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.stores.cloud import CloudStore, Entry, Page
-from fedbucket.exchange.stores.s3 import S3Store
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.stores.cloud import CloudStore, Entry, Page
+from fedbucket.protocol.stores.s3 import S3Store
 from tests.support.stores.backends import BACKENDS
 
 NAMES = ["February (1).csv", "März.csv", "year=2024/ward=Day%20care/part-0.csv"]

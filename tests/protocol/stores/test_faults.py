@@ -10,10 +10,10 @@ from threading import Thread
 
 import pytest
 
-from fedbucket.exchange.errors import AccessDenied, AlreadyExists, NotFound, Refused, StoreError, StoreUnavailable
-from fedbucket.exchange.stores import PrunableStore, Writer, open_store, parts, retries
-from fedbucket.exchange.stores.azure import AzureStore
-from fedbucket.exchange.stores.cloud import CloudStore
+from fedbucket.protocol.errors import AccessDenied, AlreadyExists, NotFound, Refused, StoreError, StoreUnavailable
+from fedbucket.protocol.stores import PrunableStore, Writer, open_store, parts, retries
+from fedbucket.protocol.stores.azure import AzureStore
+from fedbucket.protocol.stores.cloud import CloudStore
 from tests.support.servers import emulators
 from tests.support.stores.backends import BACKENDS
 from tests.support.stores.behind import behind
@@ -64,7 +64,7 @@ def line(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
     monkeypatch.setattr(parts, "PART", part)
     monkeypatch.setattr(CloudStore, "single", part)
     monkeypatch.setattr(AzureStore, "single", part)
-    monkeypatch.setattr("fedbucket.exchange.stores.azure.PUT_BLOB_LIMIT", 0)  # test_large_uploads.py has the Put Blob
+    monkeypatch.setattr("fedbucket.protocol.stores.azure.PUT_BLOB_LIMIT", 0)  # test_large_uploads.py has the Put Blob
     with emulators.running(request.param) as url:
         behind(url).make()
         environment = emulators.environment(request.param)
@@ -217,7 +217,7 @@ def test_a_store_that_stands_still_is_asked_again(line: Line, monkeypatch: pytes
 def shorten_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     from botocore.config import Config
 
-    from fedbucket.exchange.stores import azure, gcs, s3
+    from fedbucket.protocol.stores import azure, gcs, s3
 
     monkeypatch.setattr(s3, "_SETTINGS", s3._SETTINGS.merge(Config(read_timeout=0.3)))
     monkeypatch.setitem(gcs._ONCE, "timeout", 0.3)

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.exchange.errors import AccessDenied, AlreadyExists, NotFound, StoreError, VersionMismatch
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.stores.file import FileStore
+from fedbucket.protocol.errors import AccessDenied, AlreadyExists, NotFound, StoreError, VersionMismatch
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.stores.file import FileStore
 from tests.support.stores.contract import METHODS, NOT_KEYS, stream, write_and_fail
 
 

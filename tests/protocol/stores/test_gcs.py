@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from fedbucket.exchange.stores import open_store
+from fedbucket.protocol.stores import open_store
 from tests.support.servers.emulators import running
 from tests.support.stores.behind import behind
 from tests.support.stores.contract import LARGE

@@ -10,8 +10,8 @@ import tracemalloc
 import pytest
 from botocore.config import Config
 
-from fedbucket.exchange.errors import AlreadyExists, StoreError, StoreUnavailable
-from fedbucket.exchange.stores import azure, exists, gcs, open_store, parts, retries, s3, spool
+from fedbucket.protocol.errors import AlreadyExists, StoreError, StoreUnavailable
+from fedbucket.protocol.stores import azure, exists, gcs, open_store, parts, retries, s3, spool
 from tests.support.stores import contract
 from tests.support.stores.backends import BACKENDS
 from tests.support.stores.front import fronted

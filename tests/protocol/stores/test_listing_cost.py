@@ -5,8 +5,8 @@ import time
 from pathlib import Path
 from unittest.mock import Mock
 
-from fedbucket.exchange.stores import memory
-from fedbucket.exchange.stores.file import FileStore
+from fedbucket.protocol.stores import memory
+from fedbucket.protocol.stores.file import FileStore
 
 
 def test_a_folder_store_enters_only_matching_folders(tmp_path, monkeypatch):

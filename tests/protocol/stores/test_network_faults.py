@@ -12,10 +12,10 @@ import pytest
 from google.auth.exceptions import RefreshError
 
 from emulation.internet import Answer, internet
-from fedbucket.emulators.hosts.ports import free_port
-from fedbucket.exchange.errors import AccessDenied, StoreError, StoreUnavailable
-from fedbucket.exchange.probing import ProbeResponder
-from fedbucket.exchange.stores import open_store, retries
+from fedbucket.local.emulators.hosts.ports import free_port
+from fedbucket.protocol.errors import AccessDenied, StoreError, StoreUnavailable
+from fedbucket.protocol.probing import ProbeResponder
+from fedbucket.protocol.stores import open_store, retries
 
 URLS = ["gs://bucket", "az://account/bucket", "s3://bucket"]
 HTML = {"Content-Type": "text/html"}

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.exchange import stores
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import AzureInGoogle, GoogleInAzure
-from fedbucket.exchange.stores import open_store
+from fedbucket.protocol import stores
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import AzureInGoogle, GoogleInAzure
+from fedbucket.protocol.stores import open_store
 
 
 def test_a_file_url_may_name_this_host(tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_the_url_of_a_bucket_may_go_on_with_a_prefix(monkeypatch: pytest.MonkeyP
 
 def test_a_missing_sdk_is_named_with_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, url, extra in (("gcs", "gs://b", "gcp"), ("azure", "az://a/c", "azure"), ("s3", "s3://b", "s3")):
-        monkeypatch.delitem(sys.modules, f"fedbucket.exchange.stores.{module}", raising=False)
+        monkeypatch.delitem(sys.modules, f"fedbucket.protocol.stores.{module}", raising=False)
         monkeypatch.setitem(sys.modules, {"gcs": "google.cloud", "azure": "azure.core", "s3": "boto3"}[module], None)
         with pytest.raises(SettingsError, match=rf"fedbucket\[{extra}\]"):
             open_store(url)
@@ -95,7 +95,7 @@ def test_an_identity_needs_the_sdk_of_its_own_cloud_too(monkeypatch: pytest.Monk
         ("google_in_azure", "google.auth.exceptions", "az://a/c", "gcp"),
         ("azure_in_google", "azure.identity", "gs://b", "azure"),
     ):
-        monkeypatch.delitem(sys.modules, f"fedbucket.exchange.stores.{module}", raising=False)
+        monkeypatch.delitem(sys.modules, f"fedbucket.protocol.stores.{module}", raising=False)
         monkeypatch.delattr(stores, module, raising=False)
         with monkeypatch.context() as patch:
             patch.setitem(sys.modules, package, None)

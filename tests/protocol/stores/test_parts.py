@@ -5,8 +5,8 @@ from io import BytesIO
 import pytest
 from urllib3.exceptions import ProtocolError
 
-from fedbucket.exchange.errors import StoreError
-from fedbucket.exchange.stores.parts import Ranged, fill
+from fedbucket.protocol.errors import StoreError
+from fedbucket.protocol.stores.parts import Ranged, fill
 
 
 class Slow(BytesIO):

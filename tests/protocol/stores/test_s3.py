@@ -5,10 +5,10 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import pytest
 
-from fedbucket.exchange.errors import VersionMismatch
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import open_weights
+from fedbucket.protocol.errors import VersionMismatch
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import open_weights
 from tests.support.servers.emulators import running
 from tests.support.stores import contract
 from tests.support.stores.backends import Bucket

@@ -8,8 +8,8 @@ import pytest
 
 from emulation.identities import Issuer, Metadata
 from emulation.internet import Answer, Site, internet
-from fedbucket.exchange.errors import AccessDenied, StoreError
-from fedbucket.exchange.stores import gcs, open_store, retries
+from fedbucket.protocol.errors import AccessDenied, StoreError
+from fedbucket.protocol.stores import gcs, open_store, retries
 
 PERSON = {"type": "authorized_user", "client_id": "c", "client_secret": "s", "refresh_token": "r"}
 JSON = (("Content-Type", "application/json"),)

@@ -14,7 +14,7 @@ import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange.errors import (
+from fedbucket.protocol.errors import (
     CohortUnreadable,
     ConsentRefused,
     FedbucketError,
@@ -24,10 +24,10 @@ from fedbucket.exchange.errors import (
     StoreUnavailable,
     TrainingPaused,
 )
-from fedbucket.exchange.keys import parse
-from fedbucket.exchange.triggers.dispatch import Side, on_object, on_timer
-from fedbucket.exchange.triggers.events import ObjectCreated, from_event_grid, parse_json
-from fedbucket.exchange.triggers.logs import JsonLines, log_as_json
+from fedbucket.protocol.keys import parse
+from fedbucket.protocol.triggers.dispatch import Side, on_object, on_timer
+from fedbucket.protocol.triggers.events import ObjectCreated, from_event_grid, parse_json
+from fedbucket.protocol.triggers.logs import JsonLines, log_as_json
 
 UPDATE = ObjectCreated("parent", "readmission/updates/hospital-a/000007.safetensors", "event-1", "1")
 

@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import InvalidEvent
-from fedbucket.exchange.triggers.events import ObjectCreated, from_event_grid, from_gcs, from_s3
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import InvalidEvent
+from fedbucket.protocol.triggers.events import ObjectCreated, from_event_grid, from_gcs, from_s3
 
 FOLDER = Path(__file__).with_name("payloads")
 PAYLOADS: dict[str, Any] = {path.stem: json.loads(path.read_bytes()) for path in FOLDER.glob("*.json")}

@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedbucket.exchange.errors import InvalidTensorFile, NotFound, StoreError, VersionMismatch
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.weights import layout
-from fedbucket.exchange.weights.file import Piece, WeightFile, digest, open_weights, read_all, stripes
-from fedbucket.exchange.weights.layout import Tensor
+from fedbucket.protocol.errors import InvalidTensorFile, NotFound, StoreError, VersionMismatch
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import Piece, WeightFile, digest, open_weights, read_all, stripes
+from fedbucket.protocol.weights.layout import Tensor
 
 
 class RecordingStore(MemoryStore):

@@ -21,8 +21,8 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 
-from fedbucket.exchange.errors import InvalidTensorFile
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.weights import layout
 
 Arrays = dict[str, np.ndarray[Any, Any]]
 

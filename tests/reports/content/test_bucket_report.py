@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import NotFound
-from fedbucket.operations.retention import list_removable_updates, prune
-from fedbucket.report.bucket import read_bucket
-from fedbucket.report.page import render
+from fedbucket.deployment.self_hosted.retention import list_removable_updates, prune
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import NotFound
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.render.page import render
 from tests.support.federations.arithmetic import FIRST, trained, update_file
 from tests.support.federations.federation import Federation
 from tests.support.reports.report_runs import Page

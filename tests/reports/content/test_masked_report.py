@@ -4,10 +4,10 @@ import json
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client import rounds as client_rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.endings import VOID_REASONS
-from fedbucket.report.bucket import read_bucket
-from fedbucket.report.page import render
+from fedbucket.protocol import keys
+from fedbucket.protocol.endings import VOID_REASONS
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.render.page import render
 from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
 from tests.support.reports.report_runs import Page, masked, page
 from tests.support.settings import PRIVATE

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.commands.results import results_in_words
-from fedbucket.runs.folder import RunFolder
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.ui.cli.output.results import results_in_words
 from tests.support.reports.report_runs import changed, compared, level, make_privacy, names, page, plain, private
 
 

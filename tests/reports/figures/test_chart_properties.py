@@ -7,16 +7,16 @@ from xml.etree import ElementTree
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from fedbucket.report.charts import curve_chart, readable, runs_chart
-from fedbucket.report.facts import Span
-from fedbucket.report.forest import Forest
-from fedbucket.report.plots import draw_plot
-from fedbucket.report.svg import ticks
-from fedbucket.report.svg_files import draw_exhibit
-from fedbucket.report.timeline import timeline_chart
-from fedbucket.results.comparison import Result
-from fedbucket.results.exhibits import Axis, DotPlot, Figure, LinePlot, Mark, Point, Row, Series, Table
-from fedbucket.results.scores import Gain
+from fedbucket.learners.results.comparison import Result
+from fedbucket.learners.results.exhibits import Axis, DotPlot, Figure, LinePlot, Mark, Point, Row, Series, Table
+from fedbucket.learners.results.scores import Gain
+from fedbucket.reports.content.facts import Span
+from fedbucket.reports.figures.charts import curve_chart, readable, runs_chart
+from fedbucket.reports.figures.forest import Forest
+from fedbucket.reports.figures.plots import draw_plot
+from fedbucket.reports.figures.svg import ticks
+from fedbucket.reports.figures.timeline import timeline_chart
+from fedbucket.reports.render.svg_files import draw_exhibit
 
 COORDINATES = {"x", "y", "x1", "x2", "y1", "y2", "cx", "cy", "width", "height", "points"}
 EXTREMES = [0.0, 5e-324, 1e-300, 1e-12, 0.7, 1.0, 1e15, 1e300, 1.7e308]

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from benchmarks.report.page import measure
-from fedbucket.report.page import render
-from fedbucket.report.recorded import Recorded
-from fedbucket.report.serving import page_server
+from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.render.page import render
+from fedbucket.reports.render.serving import page_server
 from tests.support.patience import PATIENCE
 from tests.support.reports.report_runs import masked, private, regression
 from tests.support.ui import chromium

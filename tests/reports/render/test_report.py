@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from fedbucket.exchange.visible import is_visible
-from fedbucket.report.charts import readable
-from fedbucket.report.page import render
-from fedbucket.report.svg import Scale
+from fedbucket.protocol.visible import is_visible
+from fedbucket.reports.figures.charts import readable
+from fedbucket.reports.figures.svg import Scale
+from fedbucket.reports.render.page import render
 from tests.support.reports.report_runs import (
     RUNS,
     UNSCORED,

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 import fedbucket
-from fedbucket.exchange.errors import FedbucketError, RunStopped, TaskError
+from fedbucket.protocol.errors import FedbucketError, RunStopped, TaskError
 from tests.support.patience import PATIENCE
 from tests.support.reports.recorded_runs import CLIENTS, said, write_run
 from tests.support.ui.python_api import new_federation

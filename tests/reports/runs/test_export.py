@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fedbucket.exchange.stores.file import FileStore
+from fedbucket.protocol.stores.file import FileStore
 from tests.support.federations.federation import Federation
 from tests.support.reports.recorded_runs import CLIENTS, said, write_run
 from tests.support.settings import PRIVATE

@@ -13,17 +13,17 @@ import pytest
 
 from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon
-from fedbucket.commands import watch
-from fedbucket.commands.watch import curve, in_words
-from fedbucket.exchange import keys
-from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.report.bucket import read_bucket
-from fedbucket.report.recorded import Recorded
-from fedbucket.report.serving import page_server
-from fedbucket.runs.folder import RunFolder
-from fedbucket.runs.lock import lock_run
-from fedbucket.runs.watch import Watch
+from fedbucket.protocol import keys
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.render.serving import page_server
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.lock import lock_run
+from fedbucket.reports.runs.watch import Watch
+from fedbucket.ui.cli.operate import watch
+from fedbucket.ui.cli.operate.watch import curve, in_words
 from tests.support.federations.federation import Federation
 from tests.support.patience import PATIENCE
 from tests.support.reports.recorded_runs import said

@@ -5,15 +5,15 @@ from pathlib import Path
 
 from tests.repository.recipes.copies import Copy
 
-MODULE = "fedbucket/commands/count.py"
-TABLE = "fedbucket/commands/__init__.py"
+MODULE = "fedbucket/ui/cli/count.py"
+TABLE = "fedbucket/ui/cli/__init__.py"
 
 COMMAND = '''"""`fedbucket count`."""
 
 import click
 
-from fedbucket.commands.terminal import plain_errors
-from fedbucket.runs.lookup import parent_bucket
+from fedbucket.ui.cli.terminal import plain_errors
+from fedbucket.reports.runs.lookup import parent_bucket
 
 
 @click.command(name="count")
@@ -27,7 +27,7 @@ def command(run: str) -> None:
 
 PROGRAM = """
 from click.testing import CliRunner
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 for arguments in (["--help"], ["count", "nowhere"]):
     done = CliRunner().invoke(main, arguments)
     print(done.exit_code, done.output)

@@ -8,7 +8,7 @@ from tests.repository.recipes.copies import Copy
 
 FOLDER = "fedbucket/learners/means"
 TABLE_OF_KINDS = "fedbucket/learners/kinds.py"
-SETTINGS = "fedbucket/exchange/settings/models.py"
+SETTINGS = "fedbucket/protocol/settings/tables/models.py"
 
 KIND = '''"""Predicts the class frequencies at each level of the first category."""
 
@@ -17,13 +17,13 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.exchange.settings import Category, Table
-from fedbucket.exchange.sums import FIT, SumRound
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.sums import FIT, SumRound
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.learner import FITTED_ROUNDS, SumLearner
-from fedbucket.results.exhibits import Axis, DotPlot, Figure, Mark
-from fedbucket.results.stored_tables import ResultTable, tables_in
-from fedbucket.results.study import Answer
+from fedbucket.learners.results.exhibits import Axis, DotPlot, Figure, Mark
+from fedbucket.learners.results.stored_tables import ResultTable, tables_in
+from fedbucket.learners.results.study import Answer
 
 
 def first_category(table):
@@ -118,7 +118,7 @@ SECTION = """class Means(Document):
 PROGRAM = """
 import json
 from pathlib import Path
-from fedbucket.exchange.settings import read_federation
+from fedbucket.protocol.settings import read_federation
 from tests.support.studies.member_folders import TABLE, MemberFolders, read_json, run, text
 
 def succeed(*words):

@@ -7,7 +7,7 @@ import pytest
 
 from tests.repository.recipes.copies import Copy
 
-SETTINGS = "fedbucket/exchange/settings/privacy.py"
+SETTINGS = "fedbucket/protocol/settings/privacy.py"
 TABLE = "fedbucket/client/privacy/mechanisms/__init__.py"
 MODULE = "fedbucket/client/privacy/mechanisms/gaussian.py"
 
@@ -69,9 +69,9 @@ import numpy as np
 from fedbucket.aggregator import inspection
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.client.update import Learned
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.report.facts import read
-from fedbucket.report.privacy_section import describe_privacy
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.reports.content.facts import read
+from fedbucket.reports.content.privacy_section import describe_privacy
 from tests.support.federations.arithmetic import FIRST
 from tests.support.federations.private import Private
 from tests.support.settings import federation_settings
@@ -110,10 +110,10 @@ def test_a_mechanism_is_three_files_and_everything_else_finds_it(
     copy.edit(
         TABLE,
         (
-            "from fedbucket.exchange.errors import",
+            "from fedbucket.protocol.errors import",
             "from fedbucket.client.privacy.mechanisms.gaussian import make_gaussian\n"
-            "from fedbucket.exchange.settings.privacy import GaussianPrivacy\n"
-            "from fedbucket.exchange.errors import",
+            "from fedbucket.protocol.settings.privacy import GaussianPrivacy\n"
+            "from fedbucket.protocol.errors import",
         ),
         ("    DpSgdPrivacy: make_dp_sgd,\n", "    DpSgdPrivacy: make_dp_sgd,\n    GaussianPrivacy: make_gaussian,\n"),
     )

@@ -7,7 +7,7 @@ import pytest
 
 from tests.repository.recipes.copies import Copy
 
-LIST = "fedbucket/exchange/records.py"
+LIST = "fedbucket/protocol/records.py"
 CHECKS = "aggregator/receipts.py"
 
 PROGRAM = """

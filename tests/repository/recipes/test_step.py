@@ -6,8 +6,8 @@ import pytest
 
 from tests.repository.recipes.copies import Copy
 
-KEYS = "fedbucket/exchange/keys/federation.py"
-RECORDS = "fedbucket/exchange/records.py"
+KEYS = "fedbucket/protocol/keys/federation.py"
+RECORDS = "fedbucket/protocol/records.py"
 ROUNDS = "aggregator/rounds.py"
 
 KEY_CLASS = '''@dataclass(frozen=True, order=True)
@@ -40,10 +40,10 @@ HANDLER = '''def answer(parent: Parent, key: keys.Question) -> None:
 
 PROGRAM = """
 from fedbucket.aggregator import rounds
-from fedbucket.exchange import keys
-from fedbucket.exchange.records import Question
-from fedbucket.exchange.triggers.dispatch import Side, on_object
-from fedbucket.exchange.triggers.events import from_gcs
+from fedbucket.protocol import keys
+from fedbucket.protocol.records import Question
+from fedbucket.protocol.triggers.dispatch import Side, on_object
+from fedbucket.protocol.triggers.events import from_gcs
 from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
 
@@ -68,7 +68,7 @@ def test_a_step_is_three_files_and_a_clouds_event_wakes_it(tmp_path: Path) -> No
     copy.edit(
         ROUNDS,
         ("def sweep(", f"{HANDLER}def sweep("),
-        ("from fedbucket.exchange import keys\n", "from fedbucket.exchange import keys, records\n"),
+        ("from fedbucket.protocol import keys\n", "from fedbucket.protocol import keys, records\n"),
         (
             "    keys.Model: Step(",
             '    keys.Question: Step("answer", lambda parent, key, _: answer(parent, key)),\n    keys.Model: Step(',

@@ -6,14 +6,14 @@ import pytest
 
 from tests.repository.recipes.copies import Copy
 
-MODULE = "fedbucket/exchange/stores/ram.py"
-TABLE = "fedbucket/exchange/stores/urls.py"
+MODULE = "fedbucket/protocol/stores/ram.py"
+TABLE = "fedbucket/protocol/stores/urls.py"
 
 STORE = '''"""A cloud of this process."""
 
 from functools import cache
 
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.protocol.stores.memory import MemoryStore
 
 
 @cache
@@ -27,16 +27,16 @@ def open_url(url, bucket, prefix, identity):
 
 PROGRAM = """
 import dataclasses, os, pathlib, sys
-from fedbucket.deployment import parent_side as parents
+from fedbucket.deployment.runtime import parent_side as parents
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.deployment import client_side as clients
+from fedbucket.deployment.runtime import client_side as clients
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.data import data_source
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import ClientSettings, ParentSettings, validate
-from fedbucket.exchange.stores import exists, open_store
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import ClientSettings, ParentSettings, validate
+from fedbucket.protocol.stores import exists, open_store
+from fedbucket.protocol.triggers.events import ObjectCreated
 from tests.support.federations.arithmetic import FIRST, Learner, file_of
 from tests.support.settings import federation_settings
 

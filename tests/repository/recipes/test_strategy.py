@@ -7,7 +7,7 @@ import pytest
 
 from tests.repository.recipes.copies import Copy
 
-SETTINGS = "fedbucket/exchange/settings/strategy.py"
+SETTINGS = "fedbucket/protocol/settings/strategy.py"
 MODULE = "aggregator/strategies/first_only.py"
 
 SETTINGS_CLASS = '''class FirstOnly(StrategySettings):
@@ -37,8 +37,8 @@ def decide(strategy, inputs):
 PROGRAM = """
 import json
 from fedbucket.aggregator import inspection
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.weights import layout
 from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
 

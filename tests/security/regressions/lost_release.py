@@ -16,7 +16,7 @@ from unittest.mock import patch
 
 from fedbucket.client import rounds
 from fedbucket.client.ledger import round_account as account
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol.stores import Store
 from tests.support.federations.arithmetic import FIRST, model_file
 from tests.support.federations.private import RELEASE, UPDATE, Private, agreed
 

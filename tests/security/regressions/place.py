@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fedbucket.learners.neural.per_example.slots import Slots
-from fedbucket.learners.neural.private_steps import one_step
+from fedbucket.learners.neural.privacy.private_steps import one_step
 from tests.security.regressions.neighbours import compared
 
 

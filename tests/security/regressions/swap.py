@@ -20,12 +20,12 @@ import numpy as np
 from fedbucket.aggregator import rounds
 from fedbucket.aggregator.inspection import verify
 from fedbucket.aggregator.rounds import Parent
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import CohortUnreadable, VersionMismatch
-from fedbucket.exchange.settings import FederationSettings, validate
-from fedbucket.exchange.stores import READ_LIMIT, ObjectInfo
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import CohortUnreadable, VersionMismatch
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.stores import READ_LIMIT, ObjectInfo
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.weights import layout
 
 SETTINGS = validate(
     FederationSettings,

@@ -7,10 +7,10 @@ import pytest
 
 from fedbucket.client.ledger.ledger import ENTRY, Ledger, Spending
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import LedgerError
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import LedgerError
+from fedbucket.protocol.weights import layout
 from tests.security.regressions import lost_release
 from tests.support.federations.arithmetic import FIRST
 from tests.support.federations.private import LEDGER, MECHANISMS, RELEASE, UPDATE, WITHDRAWN, Private, agreed

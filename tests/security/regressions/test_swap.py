@@ -18,14 +18,14 @@ from fedbucket.aggregator import rounds
 from fedbucket.aggregator.inspection import verify
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.aggregator.strategies import mean, robust
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import CohortUnreadable, VersionMismatch
-from fedbucket.exchange.records import Cohort, Receipt
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import CohortUnreadable, VersionMismatch
+from fedbucket.protocol.records import Cohort, Receipt
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.weights import layout
 from tests.security.regressions import swap
 from tests.support.patience import PATIENCE
 from tests.support.settings import federation_settings

@@ -7,8 +7,8 @@ import pytest
 
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.ledger.open_metrics import list_open_metrics
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import exists
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import exists
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, read_json, run, text
 from tests.support.ui.visitor import COUNT
 

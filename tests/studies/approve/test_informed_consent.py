@@ -5,16 +5,16 @@ import re
 
 import pytest
 
-from fedbucket.commands import approve, join
-from fedbucket.consortium import decisions
-from fedbucket.consortium.changes import describe_changes
-from fedbucket.consortium.member_access import open_member, refresh_study
-from fedbucket.consortium.review import review_study
-from fedbucket.consortium.study_text import describe_study
-from fedbucket.exchange.errors import ConsentRefused
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import by_path, read_client
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import by_path, read_client
+from fedbucket.studies.approve import decisions
+from fedbucket.studies.approve.review import review_study
+from fedbucket.studies.approve.study_text import describe_study
+from fedbucket.studies.members.member_access import open_member, refresh_study
+from fedbucket.studies.propose.changes import describe_changes
+from fedbucket.ui.cli.consortium import approve, join
 from tests.support.data.tables import NUMERIC, PATIENTS, schema, table_settings
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, read_json, run, text
 from tests.support.studies.parties import Parties

@@ -4,15 +4,15 @@ import pytest
 
 from fedbucket.aggregator import inspection
 from fedbucket.aggregator.studies import propose
-from fedbucket.client.studies import relay
-from fedbucket.consortium.status_text import status_table
-from fedbucket.exchange import keys
-from fedbucket.exchange.approved_rounds import count_rounds_for_model
-from fedbucket.exchange.consortium import Opening, read_opening
-from fedbucket.exchange.errors import ConsentRefused
-from fedbucket.exchange.settings import Budget
-from fedbucket.operations.start import first_table_model
-from fedbucket.runs.watch import status_of
+from fedbucket.client.consortium import relay
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.approved_rounds import count_rounds_for_model
+from fedbucket.protocol.consortium.records import Opening, read_opening
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.settings import Budget
+from fedbucket.reports.runs.watch import status_of
+from fedbucket.studies.monitor.status_text import status_table
+from fedbucket.studies.propose.start import first_table_model
 from tests.support.data.tables import PATIENTS, PRIVACY, schema
 from tests.support.settings import CLIENTS
 from tests.support.studies.consortium import MASKED, Consortium

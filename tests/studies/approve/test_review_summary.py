@@ -4,8 +4,8 @@ import html
 
 import pytest
 
-from fedbucket.consortium.review_summary import summarize_study
-from fedbucket.exchange.documents import sha256
+from fedbucket.protocol.documents import sha256
+from fedbucket.studies.approve.review_summary import summarize_study
 from tests.support.studies.member_folders import PRIVACY, TABLE, WEIGHTS, MemberFolders, run, text
 
 NO_PRIVACY = {"mechanism": "none"}

@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
-from fedbucket.audit import one_round as played
-from fedbucket.audit.one_round import Audited, audit_round
 from fedbucket.client.privacy import secret_slots
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.learners.neural import private_steps
 from fedbucket.learners.neural.per_example.general_path import GeneralPath
+from fedbucket.learners.neural.privacy import private_steps
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.studies.audit import one_round as played
+from fedbucket.studies.audit.one_round import Audited, audit_round
 from tests.support.federations.private import MECHANISMS
 from tests.support.neural.clipped import in_order
 from tests.support.neural.uneven import uneven_rounding

@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
-from fedbucket.audit.masked import audit_sum
 from fedbucket.client.privacy.accounting import epsilon
 from fedbucket.client.privacy.audit import AuditResult
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange.masking import numbers
-from fedbucket.exchange.settings.secure_aggregation import honest_noises
+from fedbucket.protocol.masking import numbers
+from fedbucket.protocol.settings.secure_aggregation import honest_noises
+from fedbucket.studies.audit.masked import audit_sum
 from tests.support.federations.masked import masked_settings
 from tests.support.settings import PRIVATE
 

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from fedbucket.audit.sum_rounds import audit_plan
 from fedbucket.learners.sums.ranges import RangeFinder
+from fedbucket.studies.audit.sum_rounds import audit_plan
 from tests.support.data.tables import table_settings
 
 pytestmark = pytest.mark.lengthy

@@ -6,10 +6,10 @@ import pytest
 
 from fedbucket.client.ledger.shares import share_of_events
 from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps
-from fedbucket.consortium.budget_text import describe_typical_studies, format_left
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import Budget, read_federation
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import Budget, read_federation
+from fedbucket.studies.budget.budget_text import describe_typical_studies, format_left
 from tests.support.studies.member_folders import PRIVACY, WEIGHTS, MemberFolders, read_json, run, text
 from tests.support.studies.parties import Parties
 from tests.support.ui.visitor import Visitor

@@ -2,12 +2,12 @@
 
 import pytest
 
+from fedbucket.client.consortium.budgets import dataset_for, estimate_cost, plan_spending
+from fedbucket.client.consortium.deciding import record_withdrawal
 from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon
-from fedbucket.client.studies.budgets import dataset_for, estimate_cost, plan_spending
-from fedbucket.client.studies.deciding import record_withdrawal
-from fedbucket.exchange.errors import BudgetExceeded, ConsentRefused
-from fedbucket.exchange.settings import Budget
+from fedbucket.protocol.errors import BudgetExceeded, ConsentRefused
+from fedbucket.protocol.settings import Budget
 from tests.support.settings import PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
 from tests.support.studies.consortium import Consortium

@@ -4,15 +4,15 @@ import shutil
 
 import pytest
 
+from fedbucket.client.consortium import relay
+from fedbucket.client.consortium.deciding import record_withdrawal
 from fedbucket.client.doctor_probe import _check_ledger
 from fedbucket.client.ledger.ledger import events_of
 from fedbucket.client.privacy.accounting import epsilon
-from fedbucket.client.studies import relay
-from fedbucket.client.studies.deciding import record_withdrawal
-from fedbucket.consortium.restoration import find_uncharged, restore_charges
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import LedgerError
-from fedbucket.exchange.stores import exists
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import LedgerError
+from fedbucket.protocol.stores import exists
+from fedbucket.studies.budget.restoration import find_uncharged, restore_charges
 from tests.support.settings import PRIVATE
 from tests.support.stores.watched import Crash, CrashingStore, Unavailable
 from tests.support.studies.backups import back_up

@@ -4,13 +4,13 @@ import shutil
 
 import pytest
 
+from fedbucket.client.consortium import relay
 from fedbucket.client.ledger.without_dp import list_without_dp
-from fedbucket.client.studies import relay
-from fedbucket.consortium.balances import list_studies_without_dp
-from fedbucket.consortium.restoration import find_uncharged
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import exists
 from fedbucket.learners.kinds import kind_of
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import exists
+from fedbucket.studies.budget.balances import list_studies_without_dp
+from fedbucket.studies.budget.restoration import find_uncharged
 from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_settings
 from tests.support.stores.watched import Crash, CrashingStore
 from tests.support.studies.backups import back_up

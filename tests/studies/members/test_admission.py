@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from fedbucket.client.consortium import relay
 from fedbucket.client.doctor_probe import make_responder
-from fedbucket.client.studies import relay
-from fedbucket.exchange.errors import AccessDenied, StoreUnavailable
+from fedbucket.protocol.errors import AccessDenied, StoreUnavailable
 from tests.support.settings import CLIENTS
 from tests.support.stores.permitted import permitted
 from tests.support.stores.watched import WatchedStore

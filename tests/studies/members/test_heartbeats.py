@@ -8,14 +8,14 @@ from dataclasses import replace
 import pytest
 
 import fedbucket
-from fedbucket.client.studies import relay
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import Opening
-from fedbucket.exchange.documents import find
-from fedbucket.exchange.heartbeats import Presence, read_presence
-from fedbucket.exchange.liveness import read_liveness
-from fedbucket.exchange.triggers import dispatch
-from fedbucket.runs.watch import status_of
+from fedbucket.client.consortium import relay
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.heartbeats import Presence, read_presence
+from fedbucket.protocol.consortium.liveness import read_liveness
+from fedbucket.protocol.consortium.records import Opening
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.triggers import dispatch
+from fedbucket.reports.runs.watch import status_of
 from tests.support.settings import CLIENTS
 from tests.support.stores.permitted import parent_bucket_of_client, permitted
 from tests.support.studies.consortium import DAY, MASKED, NAME, Consortium

@@ -5,17 +5,17 @@ from pathlib import Path
 
 import pytest
 
+from fedbucket.client.consortium import relay
 from fedbucket.client.holdout_key import derive_holdout_key
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.client.studies import relay
-from fedbucket.consortium.member_access import open_member
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import read_members
-from fedbucket.exchange.offers import Offer, read_offers, round_up_size
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import read_client
-from fedbucket.exchange.stores import exists
-from fedbucket.exchange.versions import read_requirement
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.offers import Offer, read_offers, round_up_size
+from fedbucket.protocol.consortium.records import read_members
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.versions import read_requirement
+from fedbucket.studies.members.member_access import open_member
 from tests.support.studies.named_tables import COUNT, Network, write_table
 
 
@@ -279,7 +279,7 @@ class TestApprovals:
         assert len(approved.uploads("births")) == 2
 
     def test_a_query_that_changes_during_training_is_not_released(self, approved, monkeypatch):
-        from fedbucket.deployment.sites import SiteUpdates
+        from fedbucket.deployment.runtime.sites import SiteUpdates
 
         train = SiteUpdates.__call__
         monkeypatch.setattr(SiteUpdates, "__call__", lambda *each: (approved.extract("n < 50"), train(*each))[1])

@@ -4,10 +4,10 @@ from itertools import accumulate
 
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import exists
-from fedbucket.operations.parent_loop import run_parent
-from fedbucket.operations.polling import Pacing
+from fedbucket.deployment.self_hosted.parent_loop import run_parent
+from fedbucket.deployment.self_hosted.polling import Pacing
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import exists
 from tests.support.studies.consortium import Consortium
 from tests.support.studies.member_folders import MemberFolders
 from tests.support.studies.polling import Enough, run_client

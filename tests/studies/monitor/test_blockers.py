@@ -3,10 +3,10 @@
 import pytest
 
 from fedbucket.aggregator.inspection import Blocking
-from fedbucket.client.studies import relay
-from fedbucket.consortium.status_text import status_table
-from fedbucket.exchange import keys
-from fedbucket.runs.watch import status_of
+from fedbucket.client.consortium import relay
+from fedbucket.protocol import keys
+from fedbucket.reports.runs.watch import status_of
+from fedbucket.studies.monitor.status_text import status_table
 from tests.support.studies.consortium import DAY, MASKED, Consortium
 from tests.support.studies.offline import STEPS, go_offline_at
 

@@ -3,9 +3,9 @@
 import pytest
 
 from fedbucket.client.masking.private_key import new_key
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.report.study_notices import add_study_notices, list_study_notices
-from fedbucket.results.rounding import format_spent
+from fedbucket.learners.results.rounding import format_spent
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.reports.content.study_notices import add_study_notices, list_study_notices
 from tests.support.settings import federation_settings
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, text
 

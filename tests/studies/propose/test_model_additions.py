@@ -2,10 +2,10 @@
 
 import pytest
 
-from fedbucket.consortium.protection import list_weakenings
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.versions import read_requirement
-from fedbucket.report.study_notices import list_study_notices
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.versions import read_requirement
+from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.studies.propose.protection import list_weakenings
 from tests.support.data.tables import PATIENTS, PRIVACY, schema, table_settings
 from tests.support.studies.member_folders import MemberFolders, read_json, run, text
 from tests.support.studies.parties import DRAFT, Parties
@@ -60,7 +60,7 @@ def test_start_leaves_out_what_a_member_cannot_run_and_adds_nothing_unasked(tmp_
     assert start("old-again", "--from old-draft")[1] == plain
     assert start("count", "--from whole --set table.model=counts")[1] == (False, False, "0.2.0")
     with monkeypatch.context() as patch:
-        patch.setattr("fedbucket.exchange.heartbeats.__version__", "0.3.0")
+        patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.3.0")
         parties.run("lyon", "client run client.toml --once")
     output, features = start("reduced", "new.toml")
     assert features == plain

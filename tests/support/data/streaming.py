@@ -1,6 +1,8 @@
 """Limits under which a table of a thousand rows is streamed, sampled and counted on disk."""
 
-from fedbucket.tables import arrow, delimited, survey, tally
+from fedbucket.tables.blocks import tally
+from fedbucket.tables.detect import survey
+from fedbucket.tables.formats import arrow, delimited
 from tests.support.data.blocks import use_tiny_blocks
 
 

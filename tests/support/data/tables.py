@@ -7,18 +7,18 @@ import numpy as np
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client.masking.private_key import public_line
-from fedbucket.exchange import keys
-from fedbucket.exchange.guarantee import gaussian_mu
-from fedbucket.exchange.public import newest_model
-from fedbucket.exchange.settings import FederationSettings, Table, validate
-from fedbucket.exchange.stores import ANY_SIZE
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.additive.methods import choose_learner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.sums.learner import Study, run_in_memory
 from fedbucket.learners.sums.table_sums import TableSums
-from fedbucket.operations.start import first_table_model
-from fedbucket.tables.columns import Columns, Split
+from fedbucket.protocol import keys
+from fedbucket.protocol.privacy.guarantee import gaussian_mu
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.settings import FederationSettings, Table, validate
+from fedbucket.protocol.stores import ANY_SIZE
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.propose.start import first_table_model
+from fedbucket.tables.rows.columns import Columns, Split
 from tests.support.federations.federation import Federation
 from tests.support.federations.masked import key_of
 

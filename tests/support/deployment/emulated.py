@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import emulation
-from fedbucket.scaffold import new_federation
+from fedbucket.studies.create import new_federation
 
 needs_azurite = pytest.mark.skipif(emulation.find_azurite() is None, reason="Azurite is not installed: make azurite")
 

@@ -4,7 +4,7 @@ import shutil
 import subprocess
 import sys
 
-from fedbucket.exchange.settings import read_federation
+from fedbucket.protocol.settings import read_federation
 
 
 def deploy(run, folder):
@@ -21,5 +21,5 @@ def deploy(run, folder):
 
 
 def without_torch(*arguments):
-    code = "import sys; sys.modules['torch'] = None; from fedbucket.commands import main; main()"
+    code = "import sys; sys.modules['torch'] = None; from fedbucket.ui.cli import main; main()"
     return subprocess.run([sys.executable, "-c", code, *arguments], capture_output=True, text=True, check=False)

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.rounds import Parent
-from fedbucket.exchange import keys
-from fedbucket.exchange.settings import FederationSettings, NoPrivacy
-from fedbucket.exchange.stores import exists, open_store
 from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.protocol import keys
+from fedbucket.protocol.settings import FederationSettings, NoPrivacy
+from fedbucket.protocol.stores import exists, open_store
 from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.patience import PATIENCE
 from tests.support.settings import federation_settings

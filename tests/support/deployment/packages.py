@@ -6,7 +6,7 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 
 ROOT = Path(__file__).parents[3]
 TASK = ROOT / "examples/digits/task.py"

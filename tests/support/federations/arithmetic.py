@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.update import Learned
-from fedbucket.exchange.records import Metrics
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
 
 Arrays = Mapping[str, NDArray[Any]]
 

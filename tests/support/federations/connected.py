@@ -7,10 +7,10 @@ import numpy as np
 import fedbucket
 from fedbucket.aggregator import rounds
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.exchange import keys
-from fedbucket.exchange.settings import read_federation
-from fedbucket.exchange.stores import ANY_SIZE, open_store
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.settings import read_federation
+from fedbucket.protocol.stores import ANY_SIZE, open_store
+from fedbucket.protocol.weights import layout
 from tests.support.studies.member_folders import run
 
 EXAMPLES = {"north": 300, "south": 200, "west": 100}

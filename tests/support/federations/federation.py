@@ -15,14 +15,14 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.client.checkpoints import pace_of_function
 from fedbucket.client.ledger.ledger import ENTRY, Ledger
 from fedbucket.client.rounds import Client
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.public import newest_model
-from fedbucket.exchange.records import Cohort, Finished, Metrics, Receipt, Summary, Ticket
-from fedbucket.exchange.settings import FederationSettings, NoPrivacy
-from fedbucket.exchange.stores import Store, exists, put
-from fedbucket.exchange.triggers.events import ObjectCreated
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.records import Cohort, Finished, Metrics, Receipt, Summary, Ticket
+from fedbucket.protocol.settings import FederationSettings, NoPrivacy
+from fedbucket.protocol.stores import Store, exists, put
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, Learner, model_file
 from tests.support.settings import client_settings, federation_settings
 from tests.support.stores.buckets import Bucket, Clock, contents, foreign_keys

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from fedbucket.client.masking.private_key import public_line
 from fedbucket.client.rounds import Client
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.protocol.settings import FederationSettings
 from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
 

@@ -20,10 +20,10 @@ from fedbucket.client.ledger.ledger import Ledger, Spending
 from fedbucket.client.privacy.accounting import GaussianRelease
 from fedbucket.client.rounds import Client
 from fedbucket.client.update import Learned
-from fedbucket.exchange import keys
-from fedbucket.exchange.settings import FederationSettings, NoPrivacy
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.protocol import keys
+from fedbucket.protocol.settings import FederationSettings, NoPrivacy
+from fedbucket.protocol.weights import layout
 from tests.support.federations.federation import Federation
 from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import PRIVATE, client_settings, federation_settings

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.protocol import keys
+from fedbucket.protocol.triggers.events import ObjectCreated
 from tests.support.federations.federation import Federation
 from tests.support.stores.turns import Chooser, Turns, interruptions
 

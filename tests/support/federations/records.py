@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from fedbucket.exchange.documents import Document
-from fedbucket.exchange.records import Cohort, Finished, Receipt, RejectionCode, StoredUpdate, Summary, Ticket
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.records import Cohort, Finished, Receipt, RejectionCode, StoredUpdate, Summary, Ticket
 
 DIGEST = "0" * 64
 UPDATE = StoredUpdate(

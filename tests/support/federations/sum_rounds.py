@@ -1,7 +1,7 @@
 """Rounds of sums with absent clients, and their privacy charges."""
 
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.exchange.public import newest_model
+from fedbucket.protocol.public import newest_model
 
 NO_PRIVACY = {"mechanism": "none"}
 

@@ -1,7 +1,7 @@
 """Inspect and tamper with a round that waits to be unmasked."""
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.records import Outcome, UnmaskRequest
+from fedbucket.protocol import keys
+from fedbucket.protocol.records import Outcome, UnmaskRequest
 from tests.support.federations.masked import MaskedFederation, masked_settings
 
 

@@ -3,7 +3,7 @@
 from collections import Counter
 from functools import cached_property
 
-from fedbucket.exchange import keys
+from fedbucket.protocol import keys
 from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
 from tests.support.settings import PRIVATE
 from tests.support.stores.watched import WatchedStore

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from fedbucket.aggregator.strategies.stripes import Change, Rule, model_header, write_data
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.weights.file import WeightFile, open_weights
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.weights.file import WeightFile, open_weights
 from tests.support.federations.arithmetic import Arrays, file_of
 
 

@@ -2,11 +2,11 @@
 
 import numpy as np
 
-from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.learners.additive.kind import AdditiveKind
 from fedbucket.learners.sums.learner import Study, Total
 from fedbucket.learners.sums.plans import learner_for
-from fedbucket.tables.columns import Split
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, columns_of, table_of
 
 INPUTS = {"age": NUMERIC, "dose": NUMERIC, "noise": NUMERIC, "ward": {"kind": "category", "levels": ["a", "b", "c"]}}

@@ -2,11 +2,11 @@
 
 import numpy as np
 
-from fedbucket.exchange.sums import Total
 from fedbucket.learners.sums.learner import Study
 from fedbucket.learners.trees.learner import TreesLearner
 from fedbucket.learners.trees.model import BoostedTrees
-from fedbucket.tables.columns import Split
+from fedbucket.protocol.sums import Total
+from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, columns_of, table_of
 
 INPUTS = {"a": NUMERIC, "b": NUMERIC, "ward": {"kind": "category", "levels": list("pqrst")}}

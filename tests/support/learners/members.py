@@ -1,6 +1,6 @@
 """The members for whom the tests propose studies."""
 
-from fedbucket.exchange.consortium import MemberEntry, Members
+from fedbucket.protocol.consortium.records import MemberEntry, Members
 
 SITES = {"basel": 900, "genoa": 2000, "lyon": 700}
 MEMBERS = Members(

@@ -3,7 +3,7 @@
 import numpy as np
 
 from benchmarks.tables.regression import fit_sites, total_noise
-from fedbucket.tables.columns import Columns
+from fedbucket.tables.rows.columns import Columns
 from tests.support.data.tables import NUMERIC, table_of
 
 NOISE = total_noise(4.0, masked=False, clients=3)

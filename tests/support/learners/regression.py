@@ -4,7 +4,7 @@ import numpy as np
 import pandas as pd
 
 from benchmarks.tables.regression import CATEGORIES, NUMBERS, simulate_rows
-from fedbucket.tables.columns import join_columns
+from fedbucket.tables.rows.columns import join_columns
 
 TERMS = " + ".join([*NUMBERS, *(f"C({name})" for name in CATEGORIES)])
 

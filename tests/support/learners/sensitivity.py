@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
-from fedbucket.tables.columns import Split, join_columns
+from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.tables.rows.columns import Split, join_columns
 from tests.support.data.tables import NUMERIC
 
 INPUTS = {

@@ -9,7 +9,7 @@ from pathlib import Path
 from click.testing import CliRunner
 
 import fedbucket
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 
 TARGETS = {
     "binary": ("classification", '{ kind = "category", levels = ["no", "yes"] }'),

@@ -1,6 +1,6 @@
 """A task of several files, and its digest."""
 
-from fedbucket.exchange.task_files import read_task_files
+from fedbucket.protocol.task_files import read_task_files
 
 PROJECT = {
     "task.py": "import json\nimport lib.layers\nSIZE = 2\ndef initial_weights(): return lib.layers.build()\n"

@@ -8,8 +8,8 @@ import torch
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange.settings import read_client
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.weights import layout
 from tests.support.federations.connected import Federation, poll
 
 PROTECTED = ("--epsilon", 4, "--protect", "example")

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 
 from torch.nn import Module
 
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.weights import arrays_of
+from fedbucket.protocol.weights import layout
 
 
 def module_file(module: Module, metadata: Mapping[str, str]) -> bytes:

@@ -8,11 +8,11 @@ import torch
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.exchange.weights import layout
-from fedbucket.learners.neural.evaluation import evaluate
+from fedbucket.learners.neural.assessment.evaluation import evaluate
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
 from fedbucket.learners.neural.task import task_of
 from fedbucket.learners.neural.weights import load_into
+from fedbucket.protocol.weights import layout
 from tests.support.settings import client_settings, federation_settings
 
 _BUDGET = {"epsilon": 8.0, "delta": 1e-5, "clip_norm": 1.0}

@@ -11,9 +11,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from fedbucket.learners.neural import correct_count
 from fedbucket.learners.neural.per_example import clipped_sum as example_level
 from fedbucket.learners.neural.per_example.slots import Slots, seated
+from fedbucket.learners.neural.privacy import correct_count
 
 
 @contextmanager

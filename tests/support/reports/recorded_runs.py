@@ -6,7 +6,7 @@ from typing import Any
 
 from click.testing import CliRunner
 
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 from tests.support.reports.report_runs import DP, make_rounds, make_summary, names
 from tests.support.settings import federation_settings
 

@@ -10,8 +10,8 @@ from html.parser import HTMLParser
 from statistics import fmean
 from typing import Any
 
-from fedbucket.report.page import render
-from fedbucket.results.scores import is_error
+from fedbucket.learners.results.scores import is_error
+from fedbucket.reports.render.page import render
 
 Json = dict[str, Any]
 VOID_ELEMENTS = {"meta", "br", "hr", "img", "link", "input"}

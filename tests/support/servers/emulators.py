@@ -10,7 +10,7 @@ from functools import cache
 import pytest
 
 import emulation
-from fedbucket.emulators.hosts.ports import free_port
+from fedbucket.local.emulators.hosts.ports import free_port
 
 _running = ExitStack()
 atexit.register(_running.close)

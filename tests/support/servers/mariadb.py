@@ -13,7 +13,7 @@ from pathlib import Path
 import pymysql
 from pymysql.constants import CLIENT
 
-from fedbucket.emulators.hosts.ports import free_port
+from fedbucket.local.emulators.hosts.ports import free_port
 from tests.support.patience import PATIENCE
 
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedbucket.emulators.hosts.ports import free_port
+from fedbucket.local.emulators.hosts.ports import free_port
 from tests.support.patience import PATIENCE
 
 POLICIES = Path(__file__).parents[3] / "deploy" / "s3"

@@ -14,9 +14,9 @@ from azure.core.pipeline.transport import HttpRequest, RequestsTransport
 from azure.storage.blob import BlobServiceClient
 
 import emulation
-from fedbucket.emulators.hosts.ports import free_port
-from fedbucket.emulators.hosts.process import Process
-from fedbucket.emulators.stores import processes
+from fedbucket.local.emulators.hosts.ports import free_port
+from fedbucket.local.emulators.hosts.process import Process
+from fedbucket.local.emulators.stores import processes
 
 _KEY = base64.b64encode(bytes(32)).decode()
 

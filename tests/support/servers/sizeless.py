@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from fedbucket.emulators.stores import gcs
-from fedbucket.emulators.stores.gcs_objects import Memory
+from fedbucket.local.emulators.stores import gcs
+from fedbucket.local.emulators.stores.gcs_objects import Memory
 
 
 class Sizeless(Memory):

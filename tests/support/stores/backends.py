@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from fedbucket.exchange.stores import PrunableStore, open_store
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.protocol.stores import PrunableStore, open_store
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.stores.memory import MemoryStore
 from tests.support.servers.emulators import running
 from tests.support.stores.behind import behind
 

@@ -7,8 +7,8 @@ from typing import Any, Protocol
 
 from azure.storage.blob import ContainerClient
 
-from fedbucket.exchange.stores import gcs, open_store, s3
-from fedbucket.exchange.stores.azure import AzureStore
+from fedbucket.protocol.stores import gcs, open_store, s3
+from fedbucket.protocol.stores.azure import AzureStore
 
 
 class Behind(Protocol):

@@ -3,11 +3,11 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.errors import Refused
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.stores.memory import MemoryStore, _Object
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import Refused
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.memory import MemoryStore, _Object
 
 
 @dataclass

@@ -10,8 +10,8 @@ from threading import Barrier
 
 import pytest
 
-from fedbucket.exchange.errors import AlreadyExists, NotFound
-from fedbucket.exchange.stores import ObjectInfo, PrunableStore, Store, Writer, exists, put
+from fedbucket.protocol.errors import AlreadyExists, NotFound
+from fedbucket.protocol.stores import ObjectInfo, PrunableStore, Store, Writer, exists, put
 from tests.support.stores.backends import Bucket
 
 LARGE = 9 * 2**20  # bytes: more than one part of any cloud's multipart upload

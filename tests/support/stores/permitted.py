@@ -1,8 +1,8 @@
 """Buckets as somebody with few rights meets them: what a deployment grants, enforced."""
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import AccessDenied
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AccessDenied
+from fedbucket.protocol.stores import Store
 from tests.support.stores.watched import WatchedStore
 
 _CREATING = ("create", "begin", "write", "commit")

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from queue import SimpleQueue
 from threading import Semaphore, Thread, local
 
-from fedbucket.exchange.stores import Store
+from fedbucket.protocol.stores import Store
 from tests.support.stores.watched import WatchedStore
 
 Chooser = Callable[[list[int]], int]

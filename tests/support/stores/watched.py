@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Literal
 
-from fedbucket.exchange.errors import StoreUnavailable
-from fedbucket.exchange.stores import READ_LIMIT, ObjectInfo, Store, Writer
+from fedbucket.protocol.errors import StoreUnavailable
+from fedbucket.protocol.stores import READ_LIMIT, ObjectInfo, Store, Writer
 
 
 class Unavailable(StoreUnavailable):

@@ -10,22 +10,22 @@ from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.aggregator.studies import propose
 from fedbucket.client.checkpoints import pace_of_function
+from fedbucket.client.consortium import relay
+from fedbucket.client.consortium.approvals import Approval
+from fedbucket.client.consortium.copies import copy_proposal
+from fedbucket.client.consortium.deciding import record_approval
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.private_keys import create_signing_key
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.rounds import Client
-from fedbucket.client.studies import relay
-from fedbucket.client.studies.approvals import Approval
-from fedbucket.client.studies.copies import copy_proposal
-from fedbucket.client.studies.deciding import record_approval
-from fedbucket.client.studies.member import Member
-from fedbucket.client.studies.private_keys import create_signing_key
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import MemberEntry, Members, list_member_lists, read_members
-from fedbucket.exchange.documents import find
-from fedbucket.exchange.records import Finished
-from fedbucket.exchange.settings import Budget, ClientSettings, FederationSettings, Membership
-from fedbucket.exchange.signatures import verifying_key
-from fedbucket.exchange.stores import Store
-from fedbucket.exchange.triggers.events import ObjectCreated
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import MemberEntry, Members, list_member_lists, read_members
+from fedbucket.protocol.consortium.signatures import verifying_key
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.records import Finished
+from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings, Membership
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.triggers.events import ObjectCreated
 from tests.support.federations.arithmetic import FIRST, Learner, model_file
 from tests.support.settings import CLIENTS, PRIVATE, federation_settings
 from tests.support.stores.buckets import Bucket, Clock

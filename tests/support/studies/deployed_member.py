@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 import emulation
-from fedbucket.deployment.client_side import side
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange import keys
-from fedbucket.exchange.stores import exists, open_store
+from fedbucket.deployment.runtime.client_side import side
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol import keys
+from fedbucket.protocol.stores import exists, open_store
 from tests.support.studies.named_tables import Network
 
 

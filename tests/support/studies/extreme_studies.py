@@ -4,9 +4,9 @@ import csv
 
 from hypothesis import strategies as st
 
-from fedbucket.exchange.settings.models import MODELS
 from fedbucket.learners.kinds import KINDS, kind_named
 from fedbucket.learners.sums.kind import SumKind
+from fedbucket.protocol.settings.tables.models import MODELS
 from tests.support.data.tables import NUMERIC, PRIVACY, schema
 
 PRIVATE_SUM_MODELS = [name for name in KINDS if issubclass(kind_named(name), SumKind) and MODELS[name].has_privacy]

@@ -9,19 +9,19 @@ from click.testing import CliRunner
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.studies import propose
+from fedbucket.client.consortium import relay
+from fedbucket.client.consortium.private_keys import create_signing_key
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.client.studies import relay
-from fedbucket.client.studies.private_keys import create_signing_key
-from fedbucket.commands import main
-from fedbucket.deployment.client_side import deployed, member_of
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import MemberEntry, Members, list_member_lists, read_members
-from fedbucket.exchange.settings import FederationSettings, read_client, validate
-from fedbucket.exchange.signatures import verifying_key
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.weights import layout
+from fedbucket.deployment.runtime.client_side import deployed, member_of
 from fedbucket.learners.built_in import BUILT_IN
-from fedbucket.operations.start import first_model
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import MemberEntry, Members, list_member_lists, read_members
+from fedbucket.protocol.consortium.signatures import verifying_key
+from fedbucket.protocol.settings import FederationSettings, read_client, validate
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.propose.start import first_model
+from fedbucket.ui.cli import main
 
 NAME, ID, ROWS = "grove", "1" * 64, 400
 WEIGHTS = layout.dump({"weight": np.zeros(1, np.float32)}, {})  # the initial model of a task that never runs

@@ -10,12 +10,12 @@ from click.testing import CliRunner
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.commands import main
-from fedbucket.deployment.client_side import deployed, member_of
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import read_members
-from fedbucket.exchange.settings import read_client
-from fedbucket.exchange.stores import open_store
+from fedbucket.deployment.runtime.client_side import deployed, member_of
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import read_members
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.stores import open_store
+from fedbucket.ui.cli import main
 
 SCHEMA = """name = "draft"
 rounds = 1

@@ -2,9 +2,9 @@
 
 import json
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import Proposal, proposal_key
-from fedbucket.exchange.documents import sha256
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import Proposal, proposal_key
+from fedbucket.protocol.documents import sha256
 
 LATER = "grove.later"
 

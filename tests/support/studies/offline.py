@@ -1,6 +1,6 @@
 """A member that goes offline at a given step of a study."""
 
-from fedbucket.exchange import keys
+from fedbucket.protocol import keys
 from tests.support.studies.consortium import MASKED, Consortium
 
 

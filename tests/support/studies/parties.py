@@ -7,9 +7,9 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from fedbucket.commands import main
-from fedbucket.exchange.consortium import read_members
-from fedbucket.exchange.stores import open_store
+from fedbucket.protocol.consortium.records import read_members
+from fedbucket.protocol.stores import open_store
+from fedbucket.ui.cli import main
 
 DRAFT = """name = "readmission"
 rounds = 2

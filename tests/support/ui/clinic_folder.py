@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import main
 from fedbucket.local.simulator import Simulator
-from fedbucket.scaffold import new_federation
+from fedbucket.studies.create import new_federation
+from fedbucket.ui.cli import main
 
 Said = Callable[..., str]
 

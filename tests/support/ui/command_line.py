@@ -7,7 +7,7 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 from tests.support.patience import PATIENCE
 
 ROUNDS = 4

@@ -5,11 +5,11 @@ import os
 import numpy as np
 
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.client.studies import relay
-from fedbucket.deployment.client_side import deployed, member_of
-from fedbucket.exchange import keys
-from fedbucket.exchange.settings import read_client
-from fedbucket.exchange.stores import exists, open_store
+from fedbucket.client.consortium import relay
+from fedbucket.deployment.runtime.client_side import deployed, member_of
+from fedbucket.protocol import keys
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.stores import exists, open_store
 from tests.support.studies.parties import Parties
 
 DRAFT = """name = "admissions"

@@ -8,8 +8,8 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from fedbucket.commands import main
 from fedbucket.local.simulator import Simulator
+from fedbucket.ui.cli import main
 
 Said = Callable[..., str]
 HEADER = "patient_id,months,purpose,since,comment,outcome"

@@ -4,8 +4,8 @@ import html
 import re
 import secrets
 
-from fedbucket.console.app import create_app
-from fedbucket.console.guard import Guard
+from fedbucket.ui.console.app import create_app
+from fedbucket.ui.console.guard import Guard
 from tests.support.studies.member_folders import TABLE
 
 STUDY = "grove.first"

@@ -12,14 +12,14 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedbucket.exchange.errors import BlockLost, LimitExceeded, ScratchError, TaskError
-from fedbucket.exchange.settings import FileFormat
-from fedbucket.tables import limits
+from fedbucket.protocol.errors import BlockLost, LimitExceeded, ScratchError, TaskError
+from fedbucket.protocol.settings import FileFormat
 from fedbucket.tables.blocks import partitions
 from fedbucket.tables.blocks.scratch import Lease, delete_abandoned
 from fedbucket.tables.blocks.table import BlockRows, MemoryRows, open_rows
-from fedbucket.tables.columns import read_split
-from fedbucket.tables.sources import Source
+from fedbucket.tables.formats import limits
+from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.rows.columns import read_split
 from tests.support.data.blocks import BLOCK_ROWS, use_tiny_blocks, visits, write_parts
 from tests.support.data.tables import NUMERIC, table_of
 

@@ -7,17 +7,18 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedbucket.exchange.errors import ScratchError
-from fedbucket.exchange.settings import Table, validate
-from fedbucket.tables import limits, spill
-from fedbucket.tables.checking import check
-from fedbucket.tables.persons import count_persons, count_sites_per_person
-from fedbucket.tables.proposal import propose
-from fedbucket.tables.repeats import Repeat, find_repeats
-from fedbucket.tables.sites import Sites
-from fedbucket.tables.sources import Source
-from fedbucket.tables.survey import take_survey
-from fedbucket.tables.tally import Tally, find_quantiles, find_ranked
+from fedbucket.protocol.errors import ScratchError
+from fedbucket.protocol.settings import Table, validate
+from fedbucket.tables.blocks import spill
+from fedbucket.tables.blocks.tally import Tally, find_quantiles, find_ranked
+from fedbucket.tables.checks.checking import check
+from fedbucket.tables.checks.repeats import Repeat, find_repeats
+from fedbucket.tables.detect.survey import take_survey
+from fedbucket.tables.formats import limits
+from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.schema.persons import count_persons, count_sites_per_person
+from fedbucket.tables.schema.proposal import propose
+from fedbucket.tables.schema.sites import Sites
 from tests.support.data.blocks import visits, write_parts
 from tests.support.data.streaming import use_tiny_limits
 

@@ -5,7 +5,7 @@ from hashlib import sha256
 import numpy as np
 import pytest
 
-from fedbucket.tables.repeats import find_repeats
+from fedbucket.tables.checks.repeats import find_repeats
 
 RANDOM = np.random.default_rng(0)
 ROWS = 1200

@@ -12,16 +12,16 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.settings import FileFormat, Table, validate
-from fedbucket.tables import delimited
-from fedbucket.tables.arrow import ArrowText
-from fedbucket.tables.columns import read_split
-from fedbucket.tables.detection import detect
-from fedbucket.tables.normalising import level_key, parse_day, parse_number
-from fedbucket.tables.parsing import parse_raw, read_blocks
-from fedbucket.tables.raw import RawColumn
-from fedbucket.tables.sources import RawBlock, Source
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import FileFormat, Table, validate
+from fedbucket.tables.detect.detection import detect
+from fedbucket.tables.formats import delimited
+from fedbucket.tables.formats.arrow import ArrowText
+from fedbucket.tables.formats.normalising import level_key, parse_day, parse_number
+from fedbucket.tables.formats.raw import RawColumn
+from fedbucket.tables.formats.sources import RawBlock, Source
+from fedbucket.tables.rows.columns import read_split
+from fedbucket.tables.rows.parsing import parse_raw, read_blocks
 from tests.support.data.workbooks import write_workbook
 
 COLUMNS = {
@@ -151,7 +151,7 @@ def test_one_more_row_changes_no_other_row_and_is_never_refused(tmp_path, seed):
 
 @pytest.mark.parametrize("seed", range(3))
 def test_arrow_splits_a_line_as_the_plain_splitter_does(seed):
-    from fedbucket.tables.arrow import split_lines
+    from fedbucket.tables.formats.arrow import split_lines
 
     draw, taken = random.Random(seed), 0
     for _ in range(700):

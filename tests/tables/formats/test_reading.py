@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.tables.cells import day, names_somebody, number, word
-from fedbucket.tables.reading import read_column_names, read_text_blocks
+from fedbucket.protocol.errors import TaskError
+from fedbucket.tables.formats.cells import day, names_somebody, number, word
+from fedbucket.tables.formats.reading import read_column_names, read_text_blocks
 
 PLAIN = "months,purpose\n1.5,car\n24,größe\n"
 

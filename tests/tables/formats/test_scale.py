@@ -10,15 +10,15 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.settings import Table, validate
-from fedbucket.tables.columns import read_split
-from fedbucket.tables.encoding import read_rows
-from fedbucket.tables.fitness import assess
-from fedbucket.tables.parsing import read_blocks
-from fedbucket.tables.progress import report_reading, show_reading, track_reading
-from fedbucket.tables.sites import Sites
-from fedbucket.tables.sources import read_raw
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import Table, validate
+from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.formats.progress import report_reading, show_reading, track_reading
+from fedbucket.tables.formats.sources import read_raw
+from fedbucket.tables.rows.columns import read_split
+from fedbucket.tables.rows.encoding import read_rows
+from fedbucket.tables.rows.parsing import read_blocks
+from fedbucket.tables.schema.sites import Sites
 from tests.support.data.workbooks import write_workbook
 
 NUMBER = {"kind": "numeric", "range": [0, 100]}
@@ -58,7 +58,7 @@ def shares(monkeypatch):
     """The progress that is reported, with every file counting as large and read in small blocks."""
     for name, value in {"progress._LARGE": 1, "delimited._CHUNK_CHARACTERS": 8192, "arrow.BLOCK_ROWS": 1000}.items():
         monkeypatch.setattr(f"fedbucket.tables.{name}", value)
-    monkeypatch.setattr("fedbucket.tables.reading._REPORTED_LINES", 1000)
+    monkeypatch.setattr("fedbucket.tables.formats.reading._REPORTED_LINES", 1000)
     reported = []
     with report_reading(lambda path, share: reported.append(share)):
         yield reported
@@ -88,7 +88,7 @@ def test_only_a_large_file_on_a_terminal_draws_a_line_and_an_error_erases_it(tmp
         return out.getvalue()
 
     assert read_to(Terminal()) == ""
-    monkeypatch.setattr("fedbucket.tables.progress._LARGE", 1)
+    monkeypatch.setattr("fedbucket.tables.formats.progress._LARGE", 1)
     assert read_to(io.StringIO()) == ""
     _, line, after = read_to(Terminal()).split("\r\x1b[K")
     assert line.startswith("reading a")
@@ -114,7 +114,7 @@ def test_check_reads_a_file_once_if_it_is_written_as_declared(tmp_path, shares):
 
 @pytest.mark.parametrize("limit", ["MAX_TEXT", "MAX_ROW"])
 def test_no_other_declaration_is_tried_beyond_a_limit(tmp_path, shares, monkeypatch, limit):
-    monkeypatch.setattr(f"fedbucket.tables.delimited.{limit}", 100)
+    monkeypatch.setattr(f"fedbucket.tables.formats.delimited.{limit}", 100)
     path = write_rows(tmp_path / "a.csv", ["1" * 9000])
     with pytest.raises(TaskError, match="at most 100 characters"):
         assess(path, make_table())
@@ -124,14 +124,14 @@ def test_no_other_declaration_is_tried_beyond_a_limit(tmp_path, shares, monkeypa
 
 
 def test_a_header_beyond_the_limit_of_a_row_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedbucket.tables.delimited.MAX_ROW", 100)
+    monkeypatch.setattr("fedbucket.tables.formats.delimited.MAX_ROW", 100)
     (path := tmp_path / "a.csv").write_text("x,y," + "z" * 200 + "\n1,no,\n")
     with pytest.raises(TaskError, match=r"at most 100 characters.*header"):
         read_split(path, make_table())
 
 
 def test_a_workbook_is_refused_by_its_unpacked_size(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedbucket.tables.workbooks.MAX_WORKBOOK", 100)
+    monkeypatch.setattr("fedbucket.tables.formats.workbooks.MAX_WORKBOOK", 100)
     write_workbook(path := tmp_path / "a.ods", {"Data": [["x", "y"], [1.0, "no"]]})
     with pytest.raises(TaskError, match="at most 100 bytes"):
         read_split(path, make_table())
@@ -139,7 +139,7 @@ def test_a_workbook_is_refused_by_its_unpacked_size(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("name", ["a.csv", "a.parquet"])
 def test_too_many_values_are_refused_before_most_are_parsed(tmp_path, shares, monkeypatch, name):
-    monkeypatch.setattr("fedbucket.tables.parsing.MAX_VALUES", 40_000)
+    monkeypatch.setattr("fedbucket.tables.rows.parsing.MAX_VALUES", 40_000)
     assert sum(map(len, read_split(write_rows(tmp_path / name, ["1"] * 20_000), make_table()))) == 20_000
     parsed, blocks = [], read_blocks(write_rows(tmp_path / name, ["1"] * 20_001), make_table(), ["x", "y"])
     with pytest.raises(TaskError, match="at most 40,000 values"):
@@ -156,7 +156,7 @@ def test_an_oversized_cell_is_missing(tmp_path, name):
 
 
 def test_wide_parquet_rows_are_decoded_in_smaller_blocks(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedbucket.tables.arrow._BLOCK_BYTES", 10_000)
+    monkeypatch.setattr("fedbucket.tables.formats.arrow._BLOCK_BYTES", 10_000)
     path = write_rows(tmp_path / "a.parquet", [str(row).zfill(1000) for row in range(100)])
     sizes = [len(block.columns["x"]) for block in read_raw(path, ["x"])]
     assert max(sizes) <= 10
@@ -175,7 +175,7 @@ def test_many_levels_take_the_memory_of_their_inputs_or_are_refused_before_it(tm
 
 
 def test_version_1_holds_out_by_the_shortest_form_of_each_number(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedbucket.tables.reading._CACHED_ROWS", 1)
+    monkeypatch.setattr("fedbucket.tables.formats.reading._CACHED_ROWS", 1)
     draw = random.Random(0)
     cells = ["", "0", "-0", "0.0001", "0.00001", "1.50", "1.0", "01", "+1", "1.", ".5", "1e3", "9007199254740993"]
     cells += [f"{draw.uniform(-1, 1) * 10 ** draw.randint(-6, 18):.{draw.randint(0, 18)}f}" for _ in range(1000)]

@@ -8,13 +8,13 @@ import pytest
 
 import emulation
 from fedbucket.client.data import fetch
-from fedbucket.emulators.stores.buckets import make_bucket
-from fedbucket.exchange.errors import FedbucketError, TaskError
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.stores.memory import MemoryStore
 from fedbucket.extras import own_errors
-from fedbucket.tables.provenance import read_object_digest
-from fedbucket.tables.sources import list_shards
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.protocol.errors import FedbucketError, TaskError
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.tables.formats.provenance import read_object_digest
+from fedbucket.tables.formats.sources import list_shards
 
 ROWS = "a,b\n1,2\n"
 OLD, NEW = "part-0-tid-1-x.csv", "part-0-tid-2-x.csv"

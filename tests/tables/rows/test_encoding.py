@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 import fedbucket
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.settings import Category, Table, read_federation, validate
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.task import load_task
-from fedbucket.tables.encoding import encode_block, parse_level_indices, read_rows, select_held_out, width
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import Category, Table, read_federation, validate
+from fedbucket.tables.rows.encoding import encode_block, parse_level_indices, read_rows, select_held_out, width
 from tests.support.neural.modules import module_file
 
 COLUMNS: dict[str, Any] = {

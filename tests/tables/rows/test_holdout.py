@@ -5,11 +5,11 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from fedbucket.tables import holdout
-from fedbucket.tables.checking import check
-from fedbucket.tables.columns import read_split
-from fedbucket.tables.encoding import read_rows
-from fedbucket.tables.holdout import held_out_rows
+from fedbucket.tables.checks.checking import check
+from fedbucket.tables.rows import holdout
+from fedbucket.tables.rows.columns import read_split
+from fedbucket.tables.rows.encoding import read_rows
+from fedbucket.tables.rows.holdout import held_out_rows
 from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
 
 

@@ -6,21 +6,21 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from fedbucket.deployment.sites import open_site
-from fedbucket.exchange.errors import SettingsError, TaskError
-from fedbucket.exchange.settings import ClientSettings, validate
-from fedbucket.exchange.statement import privacy_statement
-from fedbucket.exchange.sums import SUM
+from fedbucket.deployment.runtime.sites import open_site
+from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.site import SiteAccess
 from fedbucket.learners.sums.plans import learner_of
 from fedbucket.learners.sums.table_sums import TableSums
-from fedbucket.models.input_check import InputCheck
-from fedbucket.operations.start import first_table_model
-from fedbucket.operations.table_check import check_table, describe_findings
-from fedbucket.tables.columns import parse_block, read_split
-from fedbucket.tables.encoding import read_rows
-from fedbucket.tables.fitness import assess
-from fedbucket.tables.inclusion import with_criteria
+from fedbucket.protocol.errors import SettingsError, TaskError
+from fedbucket.protocol.privacy.statement import privacy_statement
+from fedbucket.protocol.settings import ClientSettings, validate
+from fedbucket.protocol.sums import SUM
+from fedbucket.studies.check.table_check import check_table, describe_findings
+from fedbucket.studies.propose.start import first_table_model
+from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.rows.columns import parse_block, read_split
+from fedbucket.tables.rows.encoding import read_rows
+from fedbucket.tables.rows.inclusion import with_criteria
 from tests.support.data.tables import PRIVACY, schema, table_of, table_settings
 
 INPUTS = {

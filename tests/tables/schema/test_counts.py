@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedbucket.tables.proposal import propose
+from fedbucket.tables.schema.proposal import propose
 
 
 def proposal_with(tmp_path, name, values):

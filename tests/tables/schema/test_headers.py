@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from fedbucket.exchange.errors import TaskError
-from fedbucket.tables.proposal import propose
+from fedbucket.protocol.errors import TaskError
+from fedbucket.tables.schema.proposal import propose
 
 COLUMNS = {
     "dead": lambda draw: draw.choice(["alive", "dead"]),

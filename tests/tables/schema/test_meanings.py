@@ -8,22 +8,22 @@ import pandas as pd
 import pyreadstat
 import pytest
 
-from fedbucket.exchange.errors import RequestError
-from fedbucket.exchange.settings import FileFormat, Numeric
-from fedbucket.exchange.settings.releases import required_version
+from fedbucket.learners.prediction.frames import frame_blocks
 from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.proposal import RegressionRequest
-from fedbucket.models.frames import frame_blocks
-from fedbucket.scaffold.trial import draft_trial
-from fedbucket.tables.checking import check
-from fedbucket.tables.columns import read_split
-from fedbucket.tables.levels import arrange_levels, find_event
-from fedbucket.tables.numeric_dates import describe_numeric_dates
-from fedbucket.tables.parsing import parse_raw
-from fedbucket.tables.raw import TypedCells
-from fedbucket.tables.sources import RawBlock, Source
+from fedbucket.learners.regression.planning.proposal import RegressionRequest
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.settings import FileFormat, Numeric
+from fedbucket.protocol.settings.releases import required_version
+from fedbucket.studies.create.trial import draft_trial
+from fedbucket.tables.checks.checking import check
+from fedbucket.tables.detect.numeric_dates import describe_numeric_dates
+from fedbucket.tables.formats.raw import TypedCells
+from fedbucket.tables.formats.sources import RawBlock, Source
+from fedbucket.tables.rows.columns import read_split
+from fedbucket.tables.rows.parsing import parse_raw
+from fedbucket.tables.schema.levels import arrange_levels, find_event
 
 ROWS = 600
 DAYS = np.arange(1.0, ROWS + 1)

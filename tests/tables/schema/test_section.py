@@ -5,8 +5,8 @@ import tomllib
 
 import pytest
 
-from fedbucket.exchange.settings import Table
-from fedbucket.scaffold.section import section
+from fedbucket.protocol.settings import Table
+from fedbucket.studies.create.section import section
 
 
 @pytest.mark.parametrize("name", ["age", "a.b c", 'say "a\\b"', "größe 🦴", "line\nbreak", "\x1b[0m\x7f"])

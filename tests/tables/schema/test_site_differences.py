@@ -2,8 +2,8 @@
 
 import pytest
 
-from fedbucket.tables.checking import check
-from fedbucket.tables.proposal import propose
+from fedbucket.tables.checks.checking import check
+from fedbucket.tables.schema.proposal import propose
 
 
 def write_site(folder, smoker=("no", "yes"), scale=1):

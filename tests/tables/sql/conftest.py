@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 from tests.support.servers.databases import ALL_DIALECTS, DIALECTS, ScratchDatabase
 
 

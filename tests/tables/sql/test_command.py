@@ -10,10 +10,10 @@ import pytest
 from pyarrow import parquet
 
 from fedbucket.client.data import data_source, find_query_digest
-from fedbucket.exchange.errors import FedbucketError
-from fedbucket.extraction.database import Database
-from fedbucket.extraction.extract import extract_table
-from fedbucket.extraction.query import Query, read_query
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.tables.sql.database import Database
+from fedbucket.tables.sql.extract import extract_table
+from fedbucket.tables.sql.query import Query, read_query
 from tests.support.data.extracts import NUMBERS, cells
 from tests.support.servers.databases import postgres
 from tests.support.servers.emulators import running
@@ -54,7 +54,7 @@ def test_long_texts_get_small_batches_and_several_row_groups(sqlite, tmp_path):
 
 def test_sigterm_removes_the_partial_file(extract, sqlite, monkeypatch):
     monkeypatch.setattr(
-        "fedbucket.extraction.columns.RowConverter.convert", lambda *_: os.kill(os.getpid(), signal.SIGTERM)
+        "fedbucket.tables.sql.columns.RowConverter.convert", lambda *_: os.kill(os.getpid(), signal.SIGTERM)
     )
     interrupt = signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)
     try:
@@ -66,7 +66,7 @@ def test_sigterm_removes_the_partial_file(extract, sqlite, monkeypatch):
 
 
 def test_progress_counts_the_rows(extract, sqlite, monkeypatch):
-    monkeypatch.setattr("fedbucket.commands.extract._LOG_EVERY", 0)
+    monkeypatch.setattr("fedbucket.ui.cli.study.extract._LOG_EVERY", 0)
     done = extract(sqlite.url, NUMBERS.format(1500) + "SELECT n FROM numbers")
     assert "1,500 rows" in done.stderr.splitlines()[-1]
 
@@ -205,7 +205,7 @@ def test_the_password_comes_from_a_variable_or_a_prompt_and_reaches_no_file_or_l
     password = postgres().password
     without = postgresql.url.replace(f":{password}", "")
     outputs = [extract(without, ONE, env={"FEDBUCKET_DATABASE_PASSWORD": password}).output]
-    monkeypatch.setattr("fedbucket.commands.extract.is_interactive", lambda: True)
+    monkeypatch.setattr("fedbucket.ui.cli.study.extract.is_interactive", lambda: True)
     outputs.append(extract(None, ONE, input=f"{without}\n{password}\n").output)
     outputs.append(extract(None, ONE, input=f"{postgresql.url}\n").output)
     assert password not in "".join(outputs) + caplog.text

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 from sqlalchemy import NullPool, create_engine, make_url
 
-from fedbucket.exchange.errors import FedbucketError
-from fedbucket.extraction.database import Database
-from fedbucket.extraction.session import read_only_session
-from fedbucket.extraction.statements import require_one_query
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.tables.sql.database import Database
+from fedbucket.tables.sql.session import read_only_session
+from fedbucket.tables.sql.statements import require_one_query
 from tests.support.data.extracts import cells
 
 TABLE = "CREATE TABLE t (x TEXT); INSERT INTO t VALUES ('kept')"

@@ -13,11 +13,11 @@ import pytest
 from click.testing import CliRunner
 from pyarrow import parquet
 
-from fedbucket.commands import main
-from fedbucket.exchange.settings import FileFormat, Numeric, read_federation
 from fedbucket.local.simulator import Simulator
-from fedbucket.tables.parsing import parse_raw
-from fedbucket.tables.sources import read_raw
+from fedbucket.protocol.settings import FileFormat, Numeric, read_federation
+from fedbucket.tables.formats.sources import read_raw
+from fedbucket.tables.rows.parsing import parse_raw
+from fedbucket.ui.cli import main
 from tests.support.data.extracts import NUMBERS, cells
 
 

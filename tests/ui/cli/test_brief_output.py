@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedbucket.commands import load_command
-from fedbucket.exchange.settings import read_federation
+from fedbucket.protocol.settings import read_federation
+from fedbucket.ui.cli import load_command
 from tests.support.studies.member_folders import MemberFolders, run, text
 
 SITES = [f"the-university-hospital-of-a-city-with-a-rather-long-name-{number}" for number in range(8)]
@@ -131,7 +131,7 @@ def test_noise_that_swamps_a_task_is_a_warning(
 
 
 def test_a_person_who_is_asked_sees_the_privacy_and_the_warnings_first(monkeypatch):
-    monkeypatch.setattr("fedbucket.commands.start.is_interactive", lambda: True)
+    monkeypatch.setattr("fedbucket.ui.cli.study.start.is_interactive", lambda: True)
     run("new", "study", "--model", "glm", "--from", *write_sites("ab"))
     before, _, after = start("--task", "table", input="y").partition("Publish this?")
     assert "ε = 4 per row" in before

@@ -18,11 +18,11 @@ from click.testing import CliRunner
 from torch.utils.data import Dataset
 
 from fedbucket import load
-from fedbucket.commands import main
-from fedbucket.exchange.endings import ending
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.task import load_task
+from fedbucket.protocol.endings import ending
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.weights import layout
+from fedbucket.ui.cli import main
 from tests.support.patience import PATIENCE
 from tests.support.stores.buckets import contents
 from tests.support.ui.command_line import ROUNDS, fedbucket, model_of, new_federation
@@ -417,14 +417,14 @@ def test_every_command_has_help(tmp_path: Path) -> None:
 
 
 def test_the_command_line_imports_where_there_is_no_fcntl() -> None:
-    program = "import sys; sys.modules['fcntl'] = None; from fedbucket.commands import main; main(['run', '--help'])"
+    program = "import sys; sys.modules['fcntl'] = None; from fedbucket.ui.cli import main; main(['run', '--help'])"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stdout.startswith("Usage: ")
     assert done.stderr == ""
 
 
 def test_on_a_platform_that_is_not_supported_a_sentence_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedbucket.commands.sys", SimpleNamespace(platform="win32"))
+    monkeypatch.setattr("fedbucket.ui.cli.sys", SimpleNamespace(platform="win32"))
     done = CliRunner().invoke(main, ["status", "somewhere"])
     assert done.exit_code == 1
     assert done.output.startswith("Error: fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem")

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from fedbucket.client import data
-from fedbucket.exchange.stores import open_store
 from fedbucket.files import replacing
+from fedbucket.protocol.stores import open_store
 from fedbucket.tables.blocks import scratch
 from tests.support.patience import PATIENCE
 from tests.support.studies.member_folders import run
@@ -19,7 +19,7 @@ from tests.support.studies.member_folders import run
 HOLDING = """
 import signal, sys
 from pathlib import Path
-from fedbucket.commands import load_command, main
+from fedbucket.ui.cli import load_command, main
 from fedbucket.files import private_scratch, replacing
 
 def hold(**options):

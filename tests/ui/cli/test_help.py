@@ -8,12 +8,12 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import COMMANDS, ROLES, SUMMARIES, load_command, main
+from fedbucket.ui.cli import COMMANDS, ROLES, SUMMARIES, load_command, main
 from tests.cli_reference import PAGE, render_page
 
 PRINT_IMPORTS = """
 import atexit, sys
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 atexit.register(lambda: print(*sys.modules))
 main(prog_name="fedbucket")
 """
@@ -27,7 +27,7 @@ def run_and_list_imports(arguments, variables):
 
 
 def list_commands_in(modules):
-    return [name for name, module in COMMANDS.items() if f"fedbucket.commands.{module}" in modules]
+    return [name for name, module in COMMANDS.items() if f"fedbucket.ui.cli.{module}" in modules]
 
 
 def completing(typed):

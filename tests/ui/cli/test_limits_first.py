@@ -12,10 +12,10 @@ import pandas as pd
 import pytest
 
 import fedbucket
-from fedbucket.exchange.errors import FedbucketError
-from fedbucket.exchange.weights import layout
-from fedbucket.scaffold import trial_sites
-from fedbucket.tables import site_split
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.create import trial_sites
+from fedbucket.tables.schema import site_split
 from tests.support.studies.member_folders import run
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.skipif(sys.platform != "linux", reason="the cap reads /proc")]
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.lengthy, pytest.mark.skipif(sys.platform != "linux", r
 LARGE = 2**26  # numbers of four bytes, which take twice the memory that the cap leaves
 CAPPED = """
 import re, resource, sys
-from fedbucket.commands import load_command, main
+from fedbucket.ui.cli import load_command, main
 
 load_command("new"), load_command("client submit")
 used = 1024 * int(re.search(r"VmData:\\s*(\\d+)", open("/proc/self/status").read())[1])
@@ -104,7 +104,7 @@ def test_a_wide_frame_is_refused_before_its_rows_are_surveyed(monkeypatch, colum
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_chosen_inputs_may_come_from_a_wide_frame_whose_header_is_read_once(monkeypatch):
-    monkeypatch.setattr("fedbucket.tables.width.MOST_COLUMNS", 5)
+    monkeypatch.setattr("fedbucket.tables.schema.width.MOST_COLUMNS", 5)
     monkeypatch.setattr(site_split, "read_names", Mock(wraps=site_split.read_names))
     frame = pd.DataFrame(np.random.default_rng(0).integers(2, size=(200, 40))).add_prefix("gene")
     study = fedbucket.new(frame, sites=2, target="gene0", inputs=["gene1"])

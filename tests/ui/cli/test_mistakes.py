@@ -15,10 +15,10 @@ from numpy.typing import NDArray
 
 import fedbucket
 from emulation import azure_emulator
-from fedbucket.commands import main
-from fedbucket.exchange.errors import FedbucketError
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.task import load_task
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.weights import layout
+from fedbucket.ui.cli import main
 from tests.support.ui import clinic_folder
 from tests.support.ui.clinic_folder import Said, change
 
@@ -721,7 +721,7 @@ def test_examples_outside_their_environment_say_how_to_install_them() -> None:
 def test_azurite_that_is_missing_is_named_with_the_folder_where_it_is_installed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("fedbucket.emulators.stores.processes.find_azurite", lambda: None)
+    monkeypatch.setattr("fedbucket.local.emulators.stores.processes.find_azurite", lambda: None)
     with pytest.raises(FileNotFoundError, match=r"npm install --prefix \S+/fedbucket/azurite"):
         azure_emulator()
 

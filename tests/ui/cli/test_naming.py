@@ -4,7 +4,7 @@ import click
 import pytest
 
 import fedbucket
-from fedbucket.commands import COMMANDS, load_command
+from fedbucket.ui.cli import COMMANDS, load_command
 from tests.support.studies.member_folders import MemberFolders, read_json, run, text
 
 

@@ -4,8 +4,8 @@ import pytest
 import tomlkit
 
 import fedbucket
-from fedbucket.exchange import keys
-from fedbucket.runs.watch import status_of
+from fedbucket.protocol import keys
+from fedbucket.reports.runs.watch import status_of
 from tests.support.stores.permitted import permitted
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, read_json, run, text
 

@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from fedbucket.console.pages import UPLOAD_LIMIT
-from fedbucket.console.server import serve_console
-from fedbucket.exchange.documents import sha256
+from fedbucket.protocol.documents import sha256
+from fedbucket.ui.console.pages import UPLOAD_LIMIT
+from fedbucket.ui.console.server import serve_console
 from tests.support.neural.task_file import TORCH_TASK
 from tests.support.patience import PATIENCE
 from tests.support.studies.member_folders import TABLE, MemberFolders

@@ -14,7 +14,7 @@ from tests.support.studies.member_folders import run
 
 @pytest.mark.lengthy
 def test_client_run_serves_the_console_until_it_ends(folders, monkeypatch, capsys):
-    from fedbucket.commands import main
+    from fedbucket.ui.cli import main
 
     seen = {}
 
@@ -24,7 +24,7 @@ def test_client_run_serves_the_console_until_it_ends(folders, monkeypatch, capsy
             seen["page"] = answer.read().decode()
         return 0
 
-    monkeypatch.setattr("fedbucket.commands.client_run._participate", participate)
+    monkeypatch.setattr("fedbucket.ui.cli.client.client_run._participate", participate)
     with pytest.raises(SystemExit, match="0"):
         main(["client", "run", str(folders.file("alder")), "--console"])
     assert "Studies of alder" in seen["page"]

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from fedbucket.exchange.consortium import list_studies
-from fedbucket.exchange.public import read_settings
+from fedbucket.protocol.consortium.records import list_studies
+from fedbucket.protocol.public import read_settings
 from tests.support.studies.member_folders import read_json, run
 from tests.support.ui.visitor import list_files, text
 

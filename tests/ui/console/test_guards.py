@@ -5,10 +5,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from fedbucket.console.guard import COOKIE, Guard
-from fedbucket.console.pages import REQUEST_LIMIT
-from fedbucket.console.server import serve_console
-from fedbucket.exchange.errors import FedbucketError, SettingsError
+from fedbucket.protocol.errors import FedbucketError, SettingsError
+from fedbucket.ui.console.guard import COOKIE, Guard
+from fedbucket.ui.console.pages import REQUEST_LIMIT
+from fedbucket.ui.console.server import serve_console
 from tests.support.ui.visitor import ORIGIN, STUDY, Visitor, approval_form, list_files, text
 
 

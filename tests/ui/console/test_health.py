@@ -6,10 +6,10 @@ import time
 
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import TaskError
-from fedbucket.exchange.stores import exists
-from fedbucket.operations.health import Health, HealthFolder, Problem
+from fedbucket.deployment.self_hosted.health import Health, HealthFolder, Problem
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.stores import exists
 from tests.support.studies.polling import Enough, run_client
 from tests.support.ui.visitor import COUNT, ORIGIN, Visitor, list_files, text
 

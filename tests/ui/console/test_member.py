@@ -5,13 +5,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from fedbucket.client.studies.approvals import find_approval
-from fedbucket.consortium.member_access import read_own_decision
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import Decision
-from fedbucket.exchange.documents import find
-from fedbucket.exchange.errors import StoreUnavailable
-from fedbucket.exchange.stores.file import FileStore
+from fedbucket.client.consortium.approvals import find_approval
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import Decision
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.errors import StoreUnavailable
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.studies.members.member_access import read_own_decision
 from tests.support.studies.member_folders import PRIVACY, MemberFolders, read_json, run
 from tests.support.studies.newer_studies import LATER, publish_later
 from tests.support.ui.visitor import STUDY, Visitor, approval_form, text

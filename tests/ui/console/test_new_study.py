@@ -9,8 +9,8 @@ import pytest
 import tomlkit
 from werkzeug.datastructures import MultiDict
 
-from fedbucket.exchange.consortium import list_studies
-from fedbucket.exchange.public import read_settings
+from fedbucket.protocol.consortium.records import list_studies
+from fedbucket.protocol.public import read_settings
 from tests.support.studies.member_folders import run
 from tests.support.ui.hospitals import AGE, DIED, DRAFT, KIDNEY, MONTHS, READMITTED, Hospitals
 from tests.support.ui.visitor import ORIGIN, Visitor, text

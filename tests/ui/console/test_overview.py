@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import Members
-from fedbucket.exchange.stores import open_store
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import Members
+from fedbucket.protocol.stores import open_store
 from tests.support.studies.member_folders import ID, PRIVACY, MemberFolders, read_json
 from tests.support.ui.visitor import COUNT, Visitor, finish, text
 

@@ -5,16 +5,16 @@ import shutil
 import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.client.studies import relay
-from fedbucket.client.studies.approvals import Approval
-from fedbucket.console.snapshot import Snapshot
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import read_members
-from fedbucket.exchange.errors import AccessDenied, NotFound
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.stores.memory import MemoryStore
+from fedbucket.client.consortium import relay
+from fedbucket.client.consortium.approvals import Approval
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import read_members
+from fedbucket.protocol.errors import AccessDenied, NotFound
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.ui.console.snapshot import Snapshot
 from tests.support.studies.member_folders import PRIVACY, MemberFolders, run
 from tests.support.ui.visitor import COUNT, Visitor, finish, text
 

@@ -12,7 +12,7 @@ from werkzeug.datastructures import FileStorage
 from werkzeug.test import encode_multipart
 
 import fedbucket
-from fedbucket.console.pages import UPLOAD_LIMIT
+from fedbucket.ui.console.pages import UPLOAD_LIMIT
 from tests.support.studies.member_folders import TABLE, MemberFolders, run
 from tests.support.ui.visitor import ORIGIN, Visitor, finish, list_files, text
 

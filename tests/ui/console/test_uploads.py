@@ -3,13 +3,13 @@
 import subprocess
 import sys
 
-from fedbucket.console.uploads import open_scratch_file
-from fedbucket.tables.sources import read_names
+from fedbucket.tables.formats.sources import read_names
+from fedbucket.ui.console.uploads import open_scratch_file
 
 HOLD_AN_UPLOAD = """
 import sys
 from pathlib import Path
-from fedbucket.console.uploads import open_scratch_file
+from fedbucket.ui.console.uploads import open_scratch_file
 with open_scratch_file(Path(sys.argv[1]), "upload.csv") as path:
     path.write_text("name,age")
     print(path.read_text(), flush=True)

@@ -9,9 +9,9 @@ import pandas as pd
 import pytest
 
 import fedbucket
-from fedbucket.consortium.older_parties import suit_older_parties
-from fedbucket.exchange.liveness import Liveness
-from fedbucket.models.onnx_export import to_onnx
+from fedbucket.learners.prediction.onnx_export import to_onnx
+from fedbucket.protocol.consortium.liveness import Liveness
+from fedbucket.studies.propose.older_parties import suit_older_parties
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 RATES = np.random.default_rng(0).uniform(0, 10, 600)

@@ -13,7 +13,7 @@ from sklearn.utils.estimator_checks import estimator_checks_generator
 
 import fedbucket
 from fedbucket import FederatedClassifier, FederatedRegressor
-from fedbucket.exchange.errors import TaskError
+from fedbucket.protocol.errors import TaskError
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::UserWarning")]
 INPUTS = ["age", "treated"]

@@ -18,11 +18,11 @@ import pytest
 import statsmodels.formula.api as smf
 
 import fedbucket
-from fedbucket.exchange.errors import FedbucketError
-from fedbucket.interactive.arguments import list_options
-from fedbucket.interactive.creation import ModelOptions
-from fedbucket.interactive.study import DelayedStream
 from fedbucket.learners.kinds import list_request_classes
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.ui.notebook.arguments import list_options
+from fedbucket.ui.notebook.creation import ModelOptions
+from fedbucket.ui.notebook.study import DelayedStream
 from tests.support.studies.member_folders import run as command
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")]

@@ -8,8 +8,8 @@ import pandas as pd
 import pytest
 
 import fedbucket
-from fedbucket.exchange.settings import read_federation
-from fedbucket.runs.site_notices import combine_epsilon
+from fedbucket.protocol.settings import read_federation
+from fedbucket.reports.runs.site_notices import combine_epsilon
 from tests.support.studies.member_folders import run
 
 

@@ -5,11 +5,11 @@ import pandas as pd
 import pytest
 
 import fedbucket
-from fedbucket.exchange.errors import RequestError
 from fedbucket.learners.additive import defaults
 from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.learners.statistics.proposal import StatisticsRequest
+from fedbucket.protocol.errors import RequestError
 
 pytestmark = pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
 RANDOM = np.random.default_rng(0)

@@ -9,10 +9,10 @@ from unittest.mock import Mock
 import pytest
 
 import fedbucket
-from fedbucket.exchange import sampled_loss
 from fedbucket.learners.sums.table_sums import SiteFacts
 from fedbucket.local import federation, simulator
-from fedbucket.report import word
+from fedbucket.protocol.privacy import sampled_loss
+from fedbucket.reports.render import word
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")]
 

@@ -9,7 +9,7 @@ from sklearn.model_selection import cross_val_score
 from sklearn.pipeline import make_pipeline
 
 import fedbucket
-from fedbucket.exchange.errors import TaskError, UnusableInput
+from fedbucket.protocol.errors import TaskError, UnusableInput
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::UserWarning")]
 RANDOM = np.random.default_rng(0)

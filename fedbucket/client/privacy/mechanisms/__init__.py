@@ -11,9 +11,9 @@ from fedbucket.client.privacy.mechanisms.bounded_sum import make_sum_mechanism
 from fedbucket.client.privacy.mechanisms.dp_sgd import make_dp_sgd
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism, unsatisfiable_settings
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import make_ornstein_uhlenbeck
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.kinds import planned_round
-from fedbucket.exchange.settings import DpSgdPrivacy, FederationSettings, Guarantee, OrnsteinUhlenbeckPrivacy
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.kinds import planned_round
+from fedbucket.protocol.settings import DpSgdPrivacy, FederationSettings, Guarantee, OrnsteinUhlenbeckPrivacy
 
 __all__ = ["MECHANISMS", "Difference", "Mechanism", "mechanism_of"]
 

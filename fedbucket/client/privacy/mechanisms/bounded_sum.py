@@ -9,10 +9,10 @@ from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitiv
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism
 from fedbucket.client.privacy.noise import Source
 from fedbucket.client.privacy.ou import OrnsteinUhlenbeck, calibrate
-from fedbucket.exchange.masking.numbers import noises
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.settings import FederationSettings, Guarantee, OrnsteinUhlenbeckPrivacy
-from fedbucket.exchange.sums import SumRound, longest_sum, sum_multiplier, sum_sensitivity
+from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.settings import FederationSettings, Guarantee, OrnsteinUhlenbeckPrivacy
+from fedbucket.protocol.sums import SumRound, longest_sum, sum_multiplier, sum_sensitivity
 
 
 def make_sum_mechanism(

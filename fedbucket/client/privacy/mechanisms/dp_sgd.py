@@ -13,9 +13,9 @@ from fedbucket.client.privacy.clipping import clip_l2
 from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitivity
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism
 from fedbucket.client.privacy.noise import Source
-from fedbucket.exchange.masking.numbers import masked_bound, weight_of
-from fedbucket.exchange.settings import DpSgdPrivacy, FederationSettings
-from fedbucket.exchange.settings.privacy import count_steps as count_steps
+from fedbucket.protocol.masking.numbers import masked_bound, weight_of
+from fedbucket.protocol.settings import DpSgdPrivacy, FederationSettings
+from fedbucket.protocol.settings.privacy import count_steps as count_steps
 
 log = logging.getLogger(__name__)
 

@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 
 from fedbucket.client.privacy.accounting import PrivacyEvent
 from fedbucket.client.privacy.noise import Source
-from fedbucket.exchange.errors import PrivacyError
-from fedbucket.exchange.settings import ClientEntry, FederationSettings, Guarantee
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.errors import PrivacyError
+from fedbucket.protocol.settings import ClientEntry, FederationSettings, Guarantee
+from fedbucket.protocol.weights import layout
 
 Difference = Mapping[str, NDArray[np.float64]]
 

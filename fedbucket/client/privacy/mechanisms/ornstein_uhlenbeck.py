@@ -13,10 +13,10 @@ from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitiv
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism
 from fedbucket.client.privacy.noise import LARGEST_NORMAL, Source
 from fedbucket.client.privacy.ou import OrnsteinUhlenbeck, calibrate, release_scale
-from fedbucket.exchange.guarantee import gaussian_mu, release_multiplier
-from fedbucket.exchange.masking.numbers import fixed_point_of, noises, weight_of
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.settings import FederationSettings, OrnsteinUhlenbeckPrivacy
+from fedbucket.protocol.masking.numbers import fixed_point_of, noises, weight_of
+from fedbucket.protocol.privacy.guarantee import gaussian_mu, release_multiplier
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.settings import FederationSettings, OrnsteinUhlenbeckPrivacy
 
 log = logging.getLogger(__name__)
 

@@ -28,8 +28,7 @@ from torch.func import vjp, vmap
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.secret_slots import rounding as rounding
-from fedbucket.exchange.checks import count, positive
-from fedbucket.exchange.errors import UnsupportedModel
+from fedbucket.learners.neural.data.structures import as_batch, count_rows, list_tensors, map_tensors
 from fedbucket.learners.neural.per_example import float32_sum as narrow
 from fedbucket.learners.neural.per_example.gradients import Dense, Gradient, Product, add_clipped
 from fedbucket.learners.neural.per_example.kernel_probe import needs_single_rows
@@ -46,7 +45,8 @@ from fedbucket.learners.neural.per_example.slots import (
 )
 from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics, refuse_unmapped
 from fedbucket.learners.neural.snapshots import resume, snapshot
-from fedbucket.learners.neural.structures import as_batch, count_rows, list_tensors, map_tensors
+from fedbucket.protocol.errors import UnsupportedModel
+from fedbucket.protocol.privacy.checks import count, positive
 
 log = logging.getLogger(__name__)
 

@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from fedbucket.exchange.errors import UnsupportedModel
+from fedbucket.learners.neural.data.object_graph import replace_tensors
+from fedbucket.learners.neural.data.structures import call_model, ungroup_rows
 from fedbucket.learners.neural.generators import keep_generators, seed_generators
-from fedbucket.learners.neural.object_graph import replace_tensors
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.model_state import LoadBase, ModelState
 from fedbucket.learners.neural.per_example.slots import hold_threads
-from fedbucket.learners.neural.structures import call_model, ungroup_rows
+from fedbucket.protocol.errors import UnsupportedModel
 
 Row = tuple[Any, Any]
 """The inputs and targets of one example, as `collation.load_row` returns them."""

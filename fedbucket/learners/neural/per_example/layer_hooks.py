@@ -19,14 +19,14 @@ from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.overrides import TorchFunctionMode
 
-from fedbucket.exchange.errors import TaskError
+from fedbucket.learners.neural.data.structures import call_arguments
 from fedbucket.learners.neural.per_example.attention import multi_head_attention
 from fedbucket.learners.neural.per_example.gradients import Gradient, Product, of_convolution, of_embedding, of_linear
 from fedbucket.learners.neural.per_example.lstm import lstm
 from fedbucket.learners.neural.per_example.non_raising import quietly
 from fedbucket.learners.neural.per_example.supported_layers import refuse_decisions, refuse_uneven_draws
-from fedbucket.learners.neural.structures import call_arguments
 from fedbucket.learners.neural.torch_internals import count_writes, find_tensor_registries, pretend_to_compile
+from fedbucket.protocol.errors import TaskError
 
 log = logging.getLogger(__name__)
 

@@ -22,8 +22,7 @@ import torch
 from torch import nn
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
-from fedbucket.exchange.checks import positive
-from fedbucket.exchange.errors import UnsupportedModel
+from fedbucket.learners.neural.data.structures import describe_layout, join_rows, list_leaves, list_tensors
 from fedbucket.learners.neural.per_example.clipped_sum import (
     SLOTS,
     ClippedGradients,
@@ -37,7 +36,8 @@ from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChoo
 from fedbucket.learners.neural.per_example.slots import HOLE, Slots, micro_batches, seated
 from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics
 from fedbucket.learners.neural.snapshots import resume, snapshot
-from fedbucket.learners.neural.structures import describe_layout, join_rows, list_leaves, list_tensors
+from fedbucket.protocol.errors import UnsupportedModel
+from fedbucket.protocol.privacy.checks import positive
 
 _SHARED_SLOTS = 512  # whose rows may share passes; a checkpoint can be saved only after all of them
 _SHARED_BYTES = 2**24  # of rows that wait for their pass

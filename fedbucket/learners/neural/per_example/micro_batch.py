@@ -8,10 +8,10 @@ import torch
 from torch import Tensor, nn
 
 from fedbucket.client.memory import memory_bytes
-from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.learners.neural.per_example.gradients import of_linear
 from fedbucket.learners.neural.per_example.layer_hooks import Layer
 from fedbucket.learners.neural.per_example.slots import DEFAULT_MICRO_BATCH
+from fedbucket.protocol.errors import UnsupportedModel
 
 _memory_bytes = cache(memory_bytes)
 _ADVICE = "set a smaller micro_batch in client.toml (16, or 1 for one at a time), or add memory; nothing was charged"

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.nn.modules.lazy import LazyModuleMixin
 from torch.utils.data import DataLoader, Dataset
 
+from fedbucket.learners.neural.data.object_graph import MISSING, PLAIN_TYPES, list_slots, walk_objects
 from fedbucket.learners.neural.generators import GENERATORS
-from fedbucket.learners.neural.object_graph import MISSING, PLAIN_TYPES, list_slots, walk_objects
 from fedbucket.learners.neural.torch_internals import count_writes, find_tensor_hooks
 
 LoadBase = Callable[[], Mapping[str, Tensor]]

@@ -14,6 +14,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedbucket.learners.neural.data.structures import (
+    describe_layout,
+    list_leaves,
+    list_tensors,
+    map_tensors,
+    ungroup_rows,
+)
 from fedbucket.learners.neural.generators import describe_numpy_and_python, keep_generators
 from fedbucket.learners.neural.keras_models import has_keras_layers
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients
@@ -21,7 +28,6 @@ from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row,
 from fedbucket.learners.neural.per_example.model_state import LoadBase
 from fedbucket.learners.neural.per_example.slots import HOLE, seated
 from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
-from fedbucket.learners.neural.structures import describe_layout, list_leaves, list_tensors, map_tensors, ungroup_rows
 
 _KEY = b"trial"
 _SHORT = 16  # an axis up to this length has few possible lengths

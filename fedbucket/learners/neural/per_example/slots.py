@@ -12,8 +12,8 @@ from fedbucket.client.privacy.secret_slots import LANES
 from fedbucket.client.privacy.secret_slots import Slots as Slots
 from fedbucket.client.privacy.secret_slots import enough_slots as enough_slots
 from fedbucket.client.privacy.secret_slots import random_slots as random_slots
-from fedbucket.exchange.checks import count
-from fedbucket.learners.neural.structures import map_tensors
+from fedbucket.learners.neural.data.structures import map_tensors
+from fedbucket.protocol.privacy.checks import count
 
 DEFAULT_MICRO_BATCH = 64  # of most networks more would leave the cache, and fewer wait for Python
 _ALIGNMENT = 64  # bytes: what torch promises of memory that it allocates

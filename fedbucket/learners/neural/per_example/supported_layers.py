@@ -7,10 +7,10 @@ from typing import Any
 from torch import nn
 from torch.utils import checkpoint
 
-from fedbucket.exchange.errors import UnsupportedModel
 from fedbucket.learners.neural.keras_models import enable_random_layers
 from fedbucket.learners.neural.torch_internals import is_batch_norm, is_instance_norm
 from fedbucket.learners.tasks.normalisation import GROUPS
+from fedbucket.protocol.errors import UnsupportedModel
 
 _UNMAPPED = (nn.GRU, nn.RNN, nn.RNNCellBase)  # vmap fails on them, in words that say nothing; torch 2.13 maps LSTM only
 _UNEVEN = {"poisson", "binomial", "_standard_gamma", "_sample_dirichlet", "rrelu", "rrelu_"}

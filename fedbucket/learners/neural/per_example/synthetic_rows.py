@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
-from fedbucket.learners.neural.object_graph import replace_tensors
+from fedbucket.learners.neural.data.object_graph import replace_tensors
 from fedbucket.learners.neural.per_example.general_path import Row
 
 # The range of floats, and the value of integers. Lengths and masks need a 1, and indices into one element a 0.

@@ -146,7 +146,7 @@ run "new_objects_are_told_of_by_the_prefix_of_their_keys" {
   }
   assert {
     condition     = alltrue([for each in google_storage_notification.this : join(" ", each.event_types) == "OBJECT_FINALIZE" && each.payload_format == "JSON_API_V1"])
-    error_message = "Expected finalized objects only, as exchange/triggers/events.py reads them."
+    error_message = "Expected finalized objects only, as protocol/triggers/events.py reads them."
   }
   assert {
     condition = { for name, each in google_pubsub_topic_iam_member.publisher : name => [each.topic, each.role, each.member] } == {

@@ -6,16 +6,16 @@ import numpy as np
 import onnxruntime
 import pytest
 
-from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
-from fedbucket.exchange.errors import InvalidTensorFile, SettingsError
-from fedbucket.exchange.model_file import TableModelFile
 from fedbucket.learners.additive.kind import AdditiveKind
-from fedbucket.learners.additive.pair_sums import PairSums
+from fedbucket.learners.additive.pairs.pair_sums import PairSums
 from fedbucket.learners.evaluation.table_metrics import measure
+from fedbucket.learners.prediction.onnx_export import to_onnx
 from fedbucket.learners.sums.learner import Study, Total
 from fedbucket.learners.sums.plans import learner_for, learner_of
-from fedbucket.models.onnx_export import to_onnx
-from fedbucket.tables.columns import Columns, Split
+from fedbucket.protocol.errors import InvalidTensorFile, SettingsError
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.tables.rows.columns import Columns, Split
 from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_of, table_settings
 from tests.support.learners import sensitivity
 from tests.support.learners.additive_sites import INPUTS, draw, fit_sites

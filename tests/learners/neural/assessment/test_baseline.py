@@ -8,10 +8,10 @@ import safetensors.torch
 import torch
 from torch.utils.data import TensorDataset
 
-from fedbucket.exchange.settings import TrainSettings
-from fedbucket.learners.neural.baseline import train_to_convergence
+from fedbucket.learners.neural.assessment.baseline import train_to_convergence
 from fedbucket.learners.neural.local_training import initial_model
 from fedbucket.learners.neural.task import Task
+from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.modules import module_file
 from tests.support.neural.task_file import task
 from tests.support.settings import federation_settings

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedbucket.learners.neural.round_time import RoundTimer
+from fedbucket.learners.neural.checks.round_time import RoundTimer
 from tests.support.neural.tasks import make_task, study
 from tests.support.settings import client_settings
 

@@ -7,7 +7,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedbucket.learners.neural.row_independence import (
+from fedbucket.learners.neural.checks.row_independence import (
     POSITIONAL_SPLIT,
     find_dependence,
     refuse_rows_that_lean_on_others,

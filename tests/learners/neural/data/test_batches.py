@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, Dataset, RandomSampler, Subset, TensorDataset
 
-from fedbucket.learners.neural.batches import batches, in_memory
+from fedbucket.learners.neural.data.batches import batches, in_memory
 
 ROWS = TensorDataset(torch.randn(103, 5), torch.arange(103) % 3)
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import torch
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
-from fedbucket.commands import main
-from fedbucket.deployment.sites import SiteUpdates
+from fedbucket.deployment.runtime.sites import SiteUpdates
+from fedbucket.learners.neural.distributed.rank_sums import DividedSums
 from fedbucket.learners.neural.per_example.lazy_rows import RowSums
-from fedbucket.learners.neural.rank_sums import DividedSums
+from fedbucket.ui.cli import main
 
 RANK = int(os.environ["RANK"])
 update, sum_over_ranks, sum_span = SiteUpdates.__call__, DividedSums.__call__, RowSums.sum_span

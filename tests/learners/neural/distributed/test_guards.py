@@ -9,12 +9,12 @@ from threading import Event
 import numpy as np
 import pytest
 
-from fedbucket.deployment.torchrun import _LOOPBACK, Launch, choose_rendezvous, find_approved_task, find_launch
-from fedbucket.exchange.errors import ConsentRefused, RankLost, SettingsError
-from fedbucket.exchange.settings import read_client
-from fedbucket.exchange.settings.client import Torchrun
-from fedbucket.learners.neural.rank_group import RankGroup
-from fedbucket.learners.neural.rank_sums import divide_slots
+from fedbucket.deployment.runtime.torchrun import _LOOPBACK, Launch, choose_rendezvous, find_approved_task, find_launch
+from fedbucket.learners.neural.distributed.rank_group import RankGroup
+from fedbucket.learners.neural.distributed.rank_sums import divide_slots
+from fedbucket.protocol.errors import ConsentRefused, RankLost, SettingsError
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.settings.client import Torchrun
 from tests.support.patience import PATIENCE
 from tests.support.settings import client_settings, federation_settings
 from tests.support.studies.member_folders import MemberFolders, run

@@ -12,10 +12,10 @@ import pytest
 
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.exchange import keys
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.stores import exists
-from fedbucket.operations.start import first_model
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.stores import exists
+from fedbucket.studies.propose.start import first_model
 from tests.support.patience import PATIENCE
 from tests.support.settings import federation_settings
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders

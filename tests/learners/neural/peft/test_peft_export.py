@@ -4,12 +4,12 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from fedbucket.commands import main
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.first_model import first_model_of
 from fedbucket.learners.neural.local_training import initial_model
 from fedbucket.learners.neural.task import load_task
 from fedbucket.learners.neural.weights import load_into
+from fedbucket.protocol.weights import layout
+from fedbucket.ui.cli import main
 from tests.support.neural.tasks import study, trainer
 
 transformers = pytest.importorskip("transformers", reason="transformers is not installed")
@@ -160,7 +160,7 @@ def test_an_adapter_that_would_give_other_outputs_is_announced_by_the_preflight_
 
 
 def test_a_model_without_known_inputs_is_compared_layer_by_layer():
-    from fedbucket.learners.neural.peft_export import warn_of_failing_export
+    from fedbucket.learners.neural.peft.peft_export import warn_of_failing_export
     from tests.support.neural.tasks import make_task
 
     def build(scale):

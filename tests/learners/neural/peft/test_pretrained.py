@@ -6,14 +6,14 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from fedbucket.commands import main
-from fedbucket.exchange.errors import InvalidTensorFile, TaskError
-from fedbucket.exchange.model_file import PERSONALIZED
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.first_model import first_model_of
 from fedbucket.learners.neural.local_training import initial_model
 from fedbucket.learners.neural.task import load_task
-from fedbucket.operations.start import given_model
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError
+from fedbucket.protocol.model_file import PERSONALIZED
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.propose.start import given_model
+from fedbucket.ui.cli import main
 from tests.support.neural.tasks import final_metrics, make_task, study, train_rounds
 
 transformers = pytest.importorskip("transformers", reason="transformers is not installed")

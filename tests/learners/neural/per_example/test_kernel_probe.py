@@ -10,9 +10,9 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural import correct_count
 from fedbucket.learners.neural.per_example import clipped_sum, kernel_probe
 from fedbucket.learners.neural.per_example.slots import HOLE
+from fedbucket.learners.neural.privacy import correct_count
 from fedbucket.learners.neural.task import Task
 from tests.support.neural.clipped import clipped_gradient_sum, in_order, without
 

@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn import functional
 
+from fedbucket.learners.neural.data.structures import group_rows
 from fedbucket.learners.neural.per_example import float32_sum
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients
 from fedbucket.learners.neural.per_example.lazy_rows import LazyClippedGradients, LazyRows
 from fedbucket.learners.neural.per_example.slots import HOLE, random_slots
-from fedbucket.learners.neural.structures import group_rows
 
 CLIP = 0.5
 

@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 
 from fedbucket.aggregator.rounds import start
 from fedbucket.client.privacy.audit import AuditResult, audit
-from fedbucket.exchange.settings import FederationSettings, privacy
-from fedbucket.exchange.weights import layout
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.protocol.settings import FederationSettings, privacy
+from fedbucket.protocol.weights import layout
 from tests.support.federations.private import Private
 from tests.support.neural.task_file import task, write_task
 from tests.support.settings import client_settings, federation_settings

@@ -9,11 +9,11 @@ from torch import nn
 from torch.utils.data import Subset, TensorDataset, default_collate
 
 import fedbucket
-from fedbucket.learners.neural.correct_count import count_correct
 from fedbucket.learners.neural.per_example.model_state import ModelState
 from fedbucket.learners.neural.per_example.path_choice import copy_trained
-from fedbucket.learners.neural.private_steps import DpSgd, dp_sgd, one_step
-from fedbucket.learners.neural.private_training import private_rows
+from fedbucket.learners.neural.privacy.correct_count import count_correct
+from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd, one_step
+from fedbucket.learners.neural.privacy.private_training import private_rows
 from tests.support.federations.connected import EXAMPLES, Federation, poll
 from tests.support.neural.tasks import make_task, separable, study, train_rounds, trainer
 

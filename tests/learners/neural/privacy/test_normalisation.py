@@ -10,16 +10,16 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 import fedbucket
-from fedbucket.commands import main
-from fedbucket.exchange.errors import InvalidTensorFile, TaskError, UnsupportedModel
-from fedbucket.exchange.weights import layout
-from fedbucket.learners.neural.baseline import ADAM, TimeLimit, train_to_convergence
-from fedbucket.learners.neural.batch_norm import convert_batch_norms
+from fedbucket.learners.neural.assessment.baseline import ADAM, TimeLimit, train_to_convergence
 from fedbucket.learners.neural.local_training import initial_model
-from fedbucket.learners.neural.peft_export import save_adapter
+from fedbucket.learners.neural.peft.peft_export import save_adapter
+from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.task import load_task
 from fedbucket.learners.neural.weights import arrays_of, load_into
 from fedbucket.learners.tasks.normalisation import GROUPS, count_treatments
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError, UnsupportedModel
+from fedbucket.protocol.weights import layout
+from fedbucket.ui.cli import main
 from tests.support.neural.tasks import assignment, make_task, separable, study, train_rounds, trainer
 
 X, Y = separable()

@@ -12,19 +12,19 @@ import statsmodels.formula.api as smf
 from statsmodels.stats.meta_analysis import combine_effects
 
 from benchmarks.tables.random_effects import measure_coverage
-from fedbucket.consortium.preparation import FromFiles, prepare_study
-from fedbucket.consortium.protection import list_weakenings
-from fedbucket.consortium.study_plan import StudyRequest, plan_first_study
-from fedbucket.exchange.errors import RequestError
-from fedbucket.exchange.settings.releases import required_version
-from fedbucket.exchange.sums import Total
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.learners.regression.estimates import estimate
-from fedbucket.learners.regression.proposal import RegressionRequest
+from fedbucket.learners.regression.planning.proposal import RegressionRequest
 from fedbucket.local.simulator import Simulator
-from fedbucket.report.reader import read_result
-from fedbucket.tables.columns import Split, read_split
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.settings.releases import required_version
+from fedbucket.protocol.sums import Total
+from fedbucket.reports.content.reader import read_result
+from fedbucket.studies.propose.preparation import FromFiles, prepare_study
+from fedbucket.studies.propose.protection import list_weakenings
+from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
+from fedbucket.tables.rows.columns import Split, read_split
 from tests.support.learners.members import MEMBERS
 from tests.support.studies.member_folders import run
 

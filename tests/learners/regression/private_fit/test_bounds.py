@@ -5,12 +5,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from fedbucket.audit.hostile_tables import honest_states, hostile_state, made_up_rows
-from fedbucket.learners.regression.clipped_sums import _Rows
 from fedbucket.learners.regression.methods import choose_method
+from fedbucket.learners.regression.private_fit.clipped_sums import _Rows
 from fedbucket.learners.sums.learner import Study, Total
 from fedbucket.learners.superseded.weighted_sums import PrivateSums
-from fedbucket.tables.columns import Columns, Split, person_weights
+from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.tables.rows.columns import Columns, Split, person_weights
 from tests.support.data.tables import NUMERIC, table_of
 from tests.support.learners.regression import bounded, changed
 from tests.support.learners.sensitivity import INPUTS, largest_moves

@@ -5,12 +5,12 @@ import pytest
 
 from benchmarks.tables.regression import total_noise
 from benchmarks.tables.regression_coverage import measure_coverage
-from fedbucket.learners.regression.clipped_intervals import conclude
-from fedbucket.learners.regression.clipped_newton import ClippedNewton
-from fedbucket.learners.regression.clipped_sums import ClippedSums
 from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.drafts import complete_study
 from fedbucket.learners.regression.estimates import estimate
+from fedbucket.learners.regression.planning.drafts import complete_study
+from fedbucket.learners.regression.private_fit.clipped_intervals import conclude
+from fedbucket.learners.regression.private_fit.clipped_newton import ClippedNewton
+from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.learners.regression.status import Withheld
 from tests.support.data.tables import columns_of, table_of
 from tests.support.learners.private_regression import FLAG, NOISE, fit, misfit

@@ -7,16 +7,16 @@ import pytest
 
 from benchmarks.tables.regression import simulate_rows, simulated_table, true_survival
 from benchmarks.tables.regression_coverage import fit_pooled, measure_coverage, summarise
-from fedbucket.learners.regression.clipped import noise_in_cases
-from fedbucket.learners.regression.clipped_sums import ClippedSums
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import estimate
-from fedbucket.learners.regression.forecast import PlannedFit
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.model import RegressionModel
+from fedbucket.learners.regression.planning.forecast import PlannedFit
+from fedbucket.learners.regression.private_fit.clipped import noise_in_cases
+from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.learners.sums.learner import Study, Total
 from fedbucket.learners.sums.plans import learner_for
-from fedbucket.tables.columns import Split, person_weights
+from fedbucket.tables.rows.columns import Split, person_weights
 from tests.support.learners.private_regression import NOISE, fit, misfit
 from tests.support.learners.regression import simulate_sites
 
@@ -44,7 +44,7 @@ def test_the_same_measurement_finds_the_bias_of_version_1_whose_results_warn_of_
 def test_outliers_of_a_heavy_tail_are_not_clipped_away(monkeypatch):
     table, rows = misfit("gaussian", 8000, spread=1.2)
     assert measure_coverage(table, [rows], NOISE, studies=20).by_term()["marker"] >= 0.85
-    monkeypatch.setattr("fedbucket.learners.regression.clipped_newton._LARGEST_SQUEEZE", 1.0)
+    monkeypatch.setattr("fedbucket.learners.regression.private_fit.clipped_newton._LARGEST_SQUEEZE", 1.0)
     assert measure_coverage(table, [rows], NOISE, studies=10).by_term()["marker"] <= 0.6
 
 

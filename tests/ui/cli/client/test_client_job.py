@@ -14,11 +14,11 @@ import pytest
 from click.testing import CliRunner
 
 from fedbucket.client.attempts import attempting, is_attempt_running
-from fedbucket.commands import main
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import ConsentRefused, TaskError
-from fedbucket.exchange.probing import answer_key
-from fedbucket.exchange.stores import exists, open_store
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import ConsentRefused, TaskError
+from fedbucket.protocol.probing import answer_key
+from fedbucket.protocol.stores import exists, open_store
+from fedbucket.ui.cli import main
 from tests.support.deployment.own_machine import PLAIN, Own, await_that
 from tests.support.patience import PATIENCE
 from tests.support.servers.queues import queue
@@ -156,7 +156,7 @@ def test_a_bug_keeps_its_traceback(monkeypatch):
     def fail(_side):
         raise ExceptionGroup("sweep", [ConsentRefused("no"), ZeroDivisionError()])
 
-    monkeypatch.setattr("fedbucket.commands.client_job.on_timer", fail)
-    monkeypatch.setattr("fedbucket.commands.client_job.logs.log_as_json", lambda: None)
-    monkeypatch.setattr("fedbucket.commands.client_job.heed_sigterm", lambda: lambda: False)
+    monkeypatch.setattr("fedbucket.ui.cli.client.client_job.on_timer", fail)
+    monkeypatch.setattr("fedbucket.ui.cli.client.client_job.logs.log_as_json", lambda: None)
+    monkeypatch.setattr("fedbucket.ui.cli.client.client_job.heed_sigterm", lambda: lambda: False)
     assert isinstance(CliRunner().invoke(main, ["client", "job"]).exception, ExceptionGroup)

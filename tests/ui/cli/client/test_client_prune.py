@@ -7,11 +7,11 @@ from click.testing import CliRunner
 
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.private_state import PrivateFolder
-from fedbucket.commands import main
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import LedgerError
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.operations.retention import list_removable_releases, prune_releases
+from fedbucket.deployment.self_hosted.retention import list_removable_releases, prune_releases
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import LedgerError
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.ui.cli import main
 from tests.support.federations.federation import Federation
 from tests.support.federations.private import LEDGER, Private, agreed
 from tests.support.stores.buckets import contents

@@ -23,15 +23,16 @@ from fedbucket.client.checkpoints import Pace
 from fedbucket.client.private_state import open_state
 from fedbucket.client.rounds import Client
 from fedbucket.client.update import Learned
-from fedbucket.commands import client_run, main
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import StoreUnavailable, TaskError, TrainingPaused
-from fedbucket.exchange.settings import FederationSettings
-from fedbucket.exchange.stores import Store, exists, open_store
-from fedbucket.exchange.stores.memory import MemoryStore
-from fedbucket.exchange.weights import layout
+from fedbucket.deployment.self_hosted.client_loop import Participation
 from fedbucket.learners.neural.local_training import LocalTraining, initial_model
-from fedbucket.operations.client_loop import Participation
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import StoreUnavailable, TaskError, TrainingPaused
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store, exists, open_store
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.weights import layout
+from fedbucket.ui.cli import main
+from fedbucket.ui.cli.client import client_run
 from tests.support.deployment.own_machine import PLAIN, SLOW, Own, await_that
 from tests.support.federations.arithmetic import file_of
 from tests.support.federations.federation import TIME_LIMIT, Federation

@@ -3,11 +3,11 @@
 import pytest
 
 from fedbucket.aggregator.studies import read_decisions
+from fedbucket.client.consortium.approvals import find_approval
+from fedbucket.client.consortium.private_keys import read_masking_key
 from fedbucket.client.masking.private_key import public_line
-from fedbucket.client.studies.approvals import find_approval
-from fedbucket.client.studies.private_keys import read_masking_key
-from fedbucket.commands import approve
-from fedbucket.exchange.documents import sha256
+from fedbucket.protocol.documents import sha256
+from fedbucket.ui.cli.consortium import approve
 from tests.support.studies.member_folders import PRIVACY, WEIGHTS, MemberFolders, read_json, run, text
 
 BOTH = pytest.mark.parametrize("client", ["alder", "birch"])

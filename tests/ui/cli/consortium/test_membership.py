@@ -6,11 +6,11 @@ import shutil
 import pytest
 
 from fedbucket.client.ledger.ledger import Ledger
-from fedbucket.cloud.s3_policies import s3_policies
-from fedbucket.exchange.consortium import list_member_lists
-from fedbucket.exchange.invitations import read_card, read_invitation
-from fedbucket.exchange.settings import read_client
-from fedbucket.exchange.stores import open_store
+from fedbucket.deployment.cloud.s3_policies import s3_policies
+from fedbucket.protocol.consortium.invitations import read_card, read_invitation
+from fedbucket.protocol.consortium.records import list_member_lists
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.stores import open_store
 from tests.support.studies.parties import DRAFT, Parties, write_table
 
 

@@ -7,12 +7,12 @@ import pytest
 from click.testing import CliRunner
 
 from fedbucket.aggregator.rounds import start
-from fedbucket.commands import main
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import read_client, read_federation
-from fedbucket.exchange.stores import exists, open_store
-from fedbucket.operations.agreed_settings import find_agreed_settings
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import read_client, read_federation
+from fedbucket.protocol.stores import exists, open_store
+from fedbucket.studies.check.agreed_settings import find_agreed_settings
+from fedbucket.ui.cli import main
 from tests.support.federations.arithmetic import FIRST, model_file
 
 FEDERATION = """name = "study"

@@ -7,9 +7,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from fedbucket.client.masking.private_key import public_line, read_key
-from fedbucket.commands import main
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.settings import Agreement
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import Agreement
+from fedbucket.ui.cli import main
 from tests.support.federations.masked import FIVE, key_of
 
 FEDERATION = """

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 import torch
 
-from fedbucket.exchange.stores.file import FileStore
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.weights import layout
 from tests.support.federations.federation import Federation
 from tests.support.stores.buckets import contents
 from tests.support.ui.command_line import fedbucket, new_federation
@@ -77,10 +77,10 @@ def test_given_weights_are_published_without_torch(folder: Path) -> None:
     given = first_model(folder)
     arguments = ["start", "clinic/federation.toml", "--parent", (folder / "given").as_uri(), "--init", str(given)]
     program = (
-        f"import sys; from fedbucket.commands import main; main({arguments}, standalone_mode=False); print(sys.modules)"
+        f"import sys; from fedbucket.ui.cli import main; main({arguments}, standalone_mode=False); print(sys.modules)"
     )
     done = subprocess.run([sys.executable, "-c", program], cwd=folder, capture_output=True, text=True, check=True)
-    assert "fedbucket.operations.start" in done.stdout
+    assert "fedbucket.studies.propose.start" in done.stdout
     assert "'torch'" not in done.stdout
     assert (folder / "given/clinic/public/models/000000.safetensors").read_bytes() == given.read_bytes()
 

@@ -7,9 +7,9 @@ from click.testing import CliRunner
 
 from fedbucket.aggregator.inspection import verify
 from fedbucket.aggregator.rounds import Parent
-from fedbucket.commands import main
-from fedbucket.exchange.errors import StoreUnavailable
-from fedbucket.exchange.stores import exists
+from fedbucket.protocol.errors import StoreUnavailable
+from fedbucket.protocol.stores import exists
+from fedbucket.ui.cli import main
 from tests.support.deployment.own_machine import PLAIN, Own
 
 

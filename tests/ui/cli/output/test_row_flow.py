@@ -9,8 +9,8 @@ import pandas as pd
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import main
 from fedbucket.local.simulator import Simulator
+from fedbucket.ui.cli import main
 from tests.support.studies.parties import Parties
 
 pytestmark = pytest.mark.lengthy

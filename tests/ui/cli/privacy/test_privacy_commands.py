@@ -8,10 +8,10 @@ from click.testing import CliRunner
 
 from fedbucket.client.ledger.ledger import Ledger, Spending
 from fedbucket.client.privacy.accounting import GaussianRelease
-from fedbucket.commands import main
-from fedbucket.exchange.settings import read_client, read_federation
-from fedbucket.exchange.stores import open_store
-from fedbucket.runs.folder import RunFolder
+from fedbucket.protocol.settings import read_client, read_federation
+from fedbucket.protocol.stores import open_store
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.ui.cli import main
 from tests.support.federations.private import gaussian_epsilon
 
 CLIENT = """

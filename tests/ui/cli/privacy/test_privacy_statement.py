@@ -12,16 +12,16 @@ from scipy.stats import norm
 from fedbucket.client import consent
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.without_dp import record_without_dp
-from fedbucket.commands import main
-from fedbucket.exchange import keys
-from fedbucket.exchange.errors import ConsentRefused
-from fedbucket.exchange.guarantee import gaussian_epsilon, gaussian_mu
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.settings import read_client, read_federation
-from fedbucket.exchange.stores import open_store
 from fedbucket.learners.statistics.estimates import agreed, counting, histograms
 from fedbucket.learners.superseded.fixed_histograms import bins, total
-from fedbucket.tables.encoding import read_rows
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.settings import read_client, read_federation
+from fedbucket.protocol.stores import open_store
+from fedbucket.tables.rows.encoding import read_rows
+from fedbucket.ui.cli import main
 from tests.support.data.tables import TableFederation, table_settings
 from tests.support.settings import client_settings
 from tests.support.ui.loan_tables import said, write  # noqa: F401
@@ -54,7 +54,7 @@ def spent(fb):
 
 @pytest.mark.parametrize(("answer", "flags", "published"), [("n", [], False), ("y", [], True), ("", ["--yes"], True)])
 def test_start_lists_what_becomes_public_and_asks_on_a_terminal(fb, monkeypatch, answer, flags, published):
-    monkeypatch.setattr("fedbucket.commands.start.is_interactive", lambda: True)
+    monkeypatch.setattr("fedbucket.ui.cli.study.start.is_interactive", lambda: True)
     words = ["start", str(SETTINGS), "--parent", Path("bucket").resolve().as_uri(), "--task", "table", *flags]
     done = CliRunner().invoke(main, words, input=answer)
     assert all(

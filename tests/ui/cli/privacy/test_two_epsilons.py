@@ -9,13 +9,13 @@ from click.testing import CliRunner
 from fedbucket.client.ledger.ledger import Ledger, Spending
 from fedbucket.client.masking.private_key import public_line
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.commands import main
-from fedbucket.commands.results import results_in_words
-from fedbucket.exchange.promise import promise
-from fedbucket.exchange.settings import FederationSettings, read_client, read_federation
-from fedbucket.exchange.stores import open_store
-from fedbucket.exchange.weights import layout
-from fedbucket.runs.folder import RunFolder
+from fedbucket.protocol.privacy.promise import promise
+from fedbucket.protocol.settings import FederationSettings, read_client, read_federation
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.ui.cli import main
+from fedbucket.ui.cli.output.results import results_in_words
 from tests.support.federations.masked import FIVE, key_of
 from tests.support.reports.report_runs import masked
 

@@ -6,8 +6,8 @@ import shutil
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import main
-from fedbucket.scaffold import new_federation
+from fedbucket.studies.create import new_federation
+from fedbucket.ui.cli import main
 
 pytestmark = pytest.mark.lengthy
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.settings import read_federation
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import read_federation
+from fedbucket.protocol.weights import layout
 from tests.support.studies.member_folders import ROWS, TABLE, MemberFolders, run, text
 
 AGE = 'Age "at" entry = years\\'

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from fedbucket.commands import main
-from fedbucket.exchange.settings import read_federation
+from fedbucket.protocol.settings import read_federation
+from fedbucket.ui.cli import main
 
 CARDS = Path(__file__).parents[4] / "infra/examples/parent-gcp/tests/cards/both-clouds"
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedbucket.runs.folder import read_folder
+from fedbucket.reports.runs.folder import read_folder
 from tests.support.studies.member_folders import run, text
 
 

@@ -10,15 +10,15 @@ from click.testing import CliRunner
 
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.client.privacy.step_noise import find_step_noise
-from fedbucket.commands import main
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.settings import read_federation
-from fedbucket.learners.neural.baseline import as_federated
-from fedbucket.learners.neural.gradient_norms import measure_gradient_norms
-from fedbucket.learners.neural.private_steps import DpSgd, dp_sgd
+from fedbucket.learners.neural.assessment.baseline import as_federated
+from fedbucket.learners.neural.privacy.gradient_norms import measure_gradient_norms
+from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd
 from fedbucket.learners.neural.task import load_task
 from fedbucket.local.tuning import is_near_constant
-from fedbucket.runs.folder import read_folder
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.settings import read_federation
+from fedbucket.reports.runs.folder import read_folder
+from fedbucket.ui.cli import main
 from tests.support.neural.tasks import make_task
 
 

@@ -6,14 +6,14 @@ import re
 import numpy as np
 import pytest
 
-from fedbucket.consortium.preparation import FromSettings, prepare_study
-from fedbucket.consortium.study_plan import StudyRequest, plan_first_study
-from fedbucket.exchange.consortium import MemberEntry, Members
-from fedbucket.exchange.errors import SettingsError
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.settings import read_federation, read_toml
 from fedbucket.learners.built_in import BUILT_IN
-from fedbucket.runs.folder import read_folder
+from fedbucket.protocol.consortium.records import MemberEntry, Members
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.settings import read_federation, read_toml
+from fedbucket.reports.runs.folder import read_folder
+from fedbucket.studies.propose.preparation import FromSettings, prepare_study
+from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
 from tests.support.studies.member_folders import run, text
 
 

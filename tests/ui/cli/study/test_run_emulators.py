@@ -7,7 +7,7 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import main
+from fedbucket.ui.cli import main
 from tests.support.deployment.emulated import federation, needs_azurite
 from tests.support.patience import PATIENCE
 

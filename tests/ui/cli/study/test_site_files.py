@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from fedbucket.commands import main
-from fedbucket.exchange.settings import read_client, read_federation
+from fedbucket.protocol.settings import read_client, read_federation
+from fedbucket.ui.cli import main
 
 CLIENT = Path("study/clients/north.toml")
 

@@ -4,14 +4,14 @@ import json
 
 import pytest
 
-from fedbucket.exchange import keys
-from fedbucket.exchange.consortium import list_studies
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.masking.numbers import noises
-from fedbucket.exchange.promise import epsilon_if_masks_fail
-from fedbucket.exchange.public import read_settings
-from fedbucket.exchange.task_files import read_task_files
-from fedbucket.exchange.weights import layout
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import list_studies
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.task_files import read_task_files
+from fedbucket.protocol.weights import layout
 from tests.support.studies.parties import DRAFT, Parties, write_table
 
 FIRST = "start federation.toml --purpose Audit"

@@ -10,12 +10,12 @@ import pytest
 
 from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.privacy.accounting import epsilon
-from fedbucket.exchange.settings import read_federation
 from fedbucket.learners.statistics.estimates import agreed, counting
 from fedbucket.learners.sums.learner import run_in_memory
-from fedbucket.runs.folder import RunFolder
-from fedbucket.runs.lock import lock_run
-from fedbucket.tables.columns import Split, read_split
+from fedbucket.protocol.settings import read_federation
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.lock import lock_run
+from fedbucket.tables.rows.columns import Split, read_split
 from tests.support.ui import loan_tables
 from tests.support.ui.loan_tables import Said, write
 

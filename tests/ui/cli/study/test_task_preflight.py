@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from fedbucket.client.studies.approvals import find_approval
-from fedbucket.exchange.documents import sha256
-from fedbucket.exchange.task_files import read_task_files
+from fedbucket.client.consortium.approvals import find_approval
 from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.task_files import read_task_files
 from tests.support.neural.task_file import TORCH_TASK
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, run, text
 

@@ -1,0 +1,175 @@
+"""A person's decision on a study, as it is stored in the client's approval store."""
+
+from typing import Literal
+
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.table_choice import select_table
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import DeclineCode, Departure, DepartureCode, Members
+from fedbucket.protocol.documents import Document, find
+from fedbucket.protocol.errors import ConsentRefused, InvalidDocument
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu, in_words
+from fedbucket.protocol.privacy.promise import state_total_epsilon
+from fedbucket.protocol.settings import Budget, Count, FederationName, FederationSettings, Identifier, Sha256
+from fedbucket.protocol.settings.sampling import compute_sampled_epsilon, list_false_claims
+from fedbucket.protocol.stores import Store, exists
+
+
+class Approval(Document):
+    """`approvals/approval.json`: what a person reviewed and decided. It never leaves the organisation.
+
+    Attributes:
+        members: the member list whose fingerprint the person confirmed; None for a refusal.
+        task_sha256: the digest of the task module that may run; None for the built-in task.
+        rounds: the number of rounds, from the first, that may be released; None for all.
+        other_budget: the budget of the separate ledger that pays, if the study protects another unit than the
+            client's own budget.
+        decided_at, expires_at: seconds since 1970.
+    """
+
+    federation: FederationName
+    client: Identifier
+    settings_sha256: Sha256
+    answer: Literal["ready"] | DeclineCode
+    members: Members | None = None
+    task_sha256: Sha256 | None = None
+    rounds: Count | None = None
+    other_budget: Budget | None = None
+    approver: str
+    decided_at: int
+    expires_at: int
+
+
+class Revocation(Document):
+    """`approvals/revocation.json`: a person has withdrawn the client from a study."""
+
+    federation: FederationName
+    approver: str
+    decided_at: int
+
+
+def find_approval(member: Member, federation: str) -> Approval | None:
+    """Return the decision on a study; None if nobody has decided."""
+    return find(member.approvals, str(keys.Approval(federation)), Approval)
+
+
+def list_approvals(member: Member, consortium: str) -> list[Approval]:
+    """Return all decisions on a consortium's studies, oldest first."""
+    listed = member.approvals.list(f"{consortium}/approvals/")
+    found = [(info.created, key) for info in listed if isinstance(key := keys.parse(info.key), keys.Approval)]
+    return [approval for _, key in sorted(found) if (approval := find_approval(member, key.federation))]
+
+
+def departure_reason(member: Member, federation: str, approval: Approval | None) -> DepartureCode | None:
+    """Return why the client may no longer act for a study; None if nothing has ended its approval."""
+    if exists(member.approvals, str(keys.Revocation(federation))):
+        return "withdrawn"
+    if approval is not None and member.clock() >= approval.expires_at:
+        return "expired"
+    return find_departure(member.state, federation, member.id)
+
+
+def find_departure(store: Store, federation: str, client: str) -> DepartureCode | None:
+    """Return the reason of a client's departure in a bucket; None if it has none. A damaged one still counts."""
+    try:
+        departure = find(store, str(keys.Departure(federation, client)), Departure)
+    except InvalidDocument:
+        return "withdrawn"
+    return departure.reason if departure else None
+
+
+def drop_closed_studies(member: Member, consortium: str, studies: list[str]) -> list[str]:
+    """Return the studies that the member has not closed, from one listing instead of one request per study."""
+    if not studies:
+        return []
+    stored = {info.key for info in member.state.list(keys.kept_decisions(consortium))}
+    return [study for study in studies if str(keys.Closed(study)) not in stored]
+
+
+def has_ended(member: Member, federation: str) -> bool:
+    """Return whether the client will release nothing more to a study, whatever the parent does."""
+    if exists(member.state, str(keys.Closed(federation))):
+        return True
+    approval = find_approval(member, federation)
+    return departure_reason(member, federation, approval) is not None or bool(approval and approval.answer != "ready")
+
+
+def check_approval_is_own(member: Member, federation: str, approval: Approval) -> None:
+    """Raise ConsentRefused unless the approval was given by this client, for a study of this name."""
+    if (approval.federation, approval.client) != (federation, member.id):
+        where = f"{keys.Approval(federation)} in {member.approvals.url}"
+        raise ConsentRefused(f"{where} is the decision of {approval.client} on {approval.federation}; nothing was sent")
+
+
+def check_approval(member: Member, settings: FederationSettings, approval: Approval) -> None:
+    """Raise ConsentRefused unless the approval was given by this client, for exactly this study."""
+    check_approval_is_own(member, settings.name, approval)
+    where = f"{keys.Approval(settings.name)} in {member.approvals.url}"
+    if approval.settings_sha256 != settings.sha256:
+        raise ConsentRefused(
+            f"{where} is for the settings {approval.settings_sha256}, but {settings.name} has {settings.sha256}; "
+            "nothing was sent"
+        )
+    if approval.answer != "ready":
+        return
+    if settings.study is None or approval.task_sha256 != settings.study.task_sha256:
+        raise ConsentRefused(f"{where} is for other task code than {settings.name} names; nothing was sent")
+    if approval.members is None:
+        raise ConsentRefused(f"{where} has no confirmed member list; nothing was sent")
+    check_members(member, settings, approval.members)
+    check_mechanism(member, settings)
+
+
+def check_mechanism(member: Member, settings: FederationSettings) -> None:
+    """Raise ConsentRefused unless the member accepts the study's mechanism, and its ε if secure aggregation fails."""
+    accepted, mechanism = member.membership(settings.name).mechanisms, settings.privacy.mechanism
+    if accepted is not None and mechanism not in accepted:
+        found = f"uses the mechanism {mechanism!r}" if settings.guarantee else "has no differential privacy"
+        raise ConsentRefused(
+            f"{settings.name} {found}, and {member.id} accepts only {list(accepted)} (`mechanisms` in [[consortium]] "
+            "of client.toml). Nothing was sent: decline the study with the code `privacy`, or change that setting"
+        )
+    false_claims = "; ".join(list_false_claims(settings))
+    if false_claims:
+        raise ConsentRefused(
+            f"{settings.name} understates its privacy cost: {false_claims}. Nothing was sent: decline the study with "
+            "the code `privacy`"
+        )
+    _check_fallback(member, settings)
+
+
+def _check_fallback(member: Member, settings: FederationSettings) -> None:
+    limit, guarantee = member.membership(settings.name).max_epsilon_if_masks_fail, settings.guarantee
+    total = None if limit is None else state_total_epsilon(settings)
+    if limit is None or guarantee is None or total is None or total.if_masks_fail is None:
+        return
+    delta = (select_table(member.client.settings, settings).budget or guarantee).delta
+    if settings.samples_rounds:
+        unmasked = compute_sampled_epsilon(settings, delta, masks_fail=True)
+    else:
+        unmasked = gaussian_epsilon(gaussian_mu(total.if_masks_fail, total.delta), delta)
+    if unmasked > limit:
+        raise ConsentRefused(
+            f"if secure aggregation fails, {settings.name} has ε = {unmasked:.4g} "
+            f"({in_words(guarantee.unit, guarantee.adjacency, delta)}), and {member.id} accepts at most {limit:g} "
+            "(`max_epsilon_if_masks_fail` in [[consortium]] of client.toml). Nothing was sent: decline the study with "
+            "the code `privacy`, or change that setting"
+        )
+
+
+def check_members(member: Member, settings: FederationSettings, members: Members) -> None:
+    """Raise ConsentRefused unless the study uses this member list, and the list has the client's own signing key."""
+    from fedbucket.client.consortium.private_keys import read_signing_key  # both need the extra "secure"
+    from fedbucket.protocol.consortium.signatures import verifying_key
+
+    membership, problem = member.membership(settings.name), None
+    if settings.study is None or members.sha256 != settings.study.members_sha256:
+        problem = f"it names another member list than the one with the fingerprint {members.fingerprint}"
+    elif (members.consortium, members.id) != (membership.name, membership.id):
+        problem = "its member list is of another consortium than the one that was joined"
+    elif strangers := sorted(set(settings.roster) - members.signing_keys.keys()):
+        problem = f"its roster has clients that are not on the member list: {', '.join(strangers)}"
+    elif members.signing_keys.get(member.id) != verifying_key(read_signing_key(member.state, membership.name)):
+        problem = f"its member list has another signing key for {member.id} than the one on its card"
+    if problem is not None:
+        raise ConsentRefused(f"{member.id} refuses {settings.name}: {problem}. Nothing was sent; ask the parent")

@@ -1,0 +1,233 @@
+"""An approval holds for the table that was reviewed: its source, its ledger, its query and its declarations.
+
+    approvals/S/table.N   what a person approved (1), or confirmed before the first release (2, …)
+    decisions/S/table.N   in private state: what the client saw first, where the person's record N is incomplete
+    decisions/S/table     in private state: the table of the first release, which no later record changes
+
+The declarations lie beside the first and the last as `….file`, because earlier versions refuse a new field.
+Rows are not bound, so they may be added and erased.
+"""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from pydantic import Field
+
+from fedbucket.client.consortium.budgets import ledger_for
+from fedbucket.client.consortium.declarations import Declarations, compare_declarations, read_declarations
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.data import find_query_digest
+from fedbucket.client.ledger.ledger import read_chains
+from fedbucket.client.table_choice import select_table
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document, find, sha256
+from fedbucket.protocol.errors import AlreadyExists, TableChanged
+from fedbucket.protocol.settings import ClientSettings, FederationName, FederationSettings, Identifier, Sha256
+from fedbucket.protocol.settings.client import DEFAULT_TABLE
+from fedbucket.protocol.stores import exists
+
+_SHOWN_DIGITS = 16
+_Record = TypeVar("_Record", bound=Document)
+
+
+class BoundTable(Document):
+    """What an approval binds of a table. It never leaves the organisation.
+
+    Attributes:
+        name: the member's own name for it, which may change.
+        source, sheet: its `data`, and the sheet of a workbook.
+        ledger: the one that pays or, without differential privacy, the one that notes the study.
+        query_sha256: the digest of the query, if it is an extract.
+        is_query_known: False if the table could not be read.
+        declarations: None for an approval before 0.4.0, which binds none.
+    """
+
+    name: Identifier
+    source: str
+    sheet: str | None
+    ledger: Identifier
+    query_sha256: Sha256 | None = None
+    is_query_known: bool = False
+    declarations: Declarations | None = Field(None, exclude=True)
+
+    @property
+    def sha256(self) -> str:
+        """The digest of all fields."""
+        return sha256(self.to_bytes() + (self.declarations.to_bytes() if self.declarations else b""))
+
+
+class TableApproval(Document):
+    """`approvals/table.N.json`: the table that a person has reviewed for a study."""
+
+    federation: FederationName
+    table: BoundTable
+    approver: str
+    decided_at: int
+
+
+def observe_table(member: Member, settings: FederationSettings, *, with_query: bool = True) -> BoundTable:
+    """Return the table that answers a study now; raises ConsentRefused if none does, and StoreError or OSError."""
+    return _observe(member, select_table(member.client.settings, settings), settings, with_query)
+
+
+def record_table(member: Member, federation: str, table: BoundTable, approver: str) -> None:
+    """Store that a person has reviewed this table for a study."""
+    record = TableApproval(federation=federation, table=table, approver=approver, decided_at=int(member.clock()))
+    number = _count_records(member, federation) + 1
+    while exists(member.approvals, str(keys.ApprovedDeclarations(federation, number))):  # left by an interrupted call
+        number += 1
+    if table.declarations is not None:
+        member.approvals.create(str(keys.ApprovedDeclarations(federation, number)), table.declarations.to_bytes())
+    member.approvals.create(str(keys.TableApproval(federation, number)), record.to_bytes())
+
+
+def find_bound_table(member: Member, federation: str) -> BoundTable | None:
+    """Return the table for which an approval holds; None if an earlier version gave it and nothing has seen it yet."""
+    return _find_released(member, federation) or _find_reviewed(member, federation, _count_records(member, federation))
+
+
+def complete_bound_table(member: Member, settings: FederationSettings) -> BoundTable:
+    """Return the table for which an approval holds, after recording what its approver could not.
+
+    That is the query of a table that the approver could not read, or all of it for an approval of an earlier version.
+    """
+    if (released := _find_released(member, settings.name)) is not None:
+        return released
+    number = _count_records(member, settings.name)
+    bound = _find_reviewed(member, settings.name, number)
+    if bound is not None and bound.is_query_known:
+        return bound
+    declarations = bound.declarations if bound else None
+    if bound is None:  # earlier versions knew only the default table
+        bound = _observe(member, member.client.settings.with_table(DEFAULT_TABLE), settings, with_query=False)
+    seen = _create_once(member, str(keys.SeenTable(settings.name, number)), _add_query(member, bound))
+    return _declaring(seen, declarations)
+
+
+def require_bound_table(member: Member, settings: FederationSettings, is_releasing: bool = False) -> str:
+    """Return the digest of the bound table; raises TableChanged unless it is the one that answers the study now.
+
+    Args:
+        is_releasing: whether a release follows, after which nobody can confirm a change.
+    """
+    bound, current = complete_bound_table(member, settings), observe_table(member, settings)
+    changes = list_changes(bound, current, member.folder)
+    if not changes and is_releasing:
+        bound = _fix_table(member, settings.name, bound)
+        changes = list_changes(bound, current, member.folder)
+    if changes:
+        remedy = describe_remedy(settings.name, has_released(member, settings.name))
+        raise TableChanged(f"the table of {settings.name} has changed: {'; '.join(changes)}. Nothing is sent. {remedy}")
+    return bound.sha256
+
+
+def has_released(member: Member, federation: str) -> bool:
+    """Return whether the member has released, or has been charged for, a round of a study."""
+    if exists(member.state, str(keys.ReleasedTable(federation))):
+        return True
+    releases = (keys.parse(info.key) for info in member.state.list(keys.releases(federation)))
+    if any(isinstance(key, keys.Release) and not key.withdrawn for key in releases):
+        return True
+    chains = read_chains(member.state, member.client.entries)
+    return any(charge.federation == federation for chain in chains for charge in chain.charges.values())
+
+
+def list_changes(bound: BoundTable, current: BoundTable, folder: Path) -> list[str]:
+    """Return how a table differs from the approved one. `folder` is the base of relative paths."""
+    changes = []
+    if not is_same_source(folder, bound.source, current.source):
+        changes.append(f"its source was {bound.source} and is {current.source}")
+    if bound.sheet != current.sheet:
+        changes.append(f"its sheet was {bound.sheet or 'the first'} and is {current.sheet or 'the first'}")
+    if bound.ledger != current.ledger:
+        changes.append(f"its ledger was {bound.ledger!r} and is {current.ledger!r}")
+    if bound.is_query_known and current.is_query_known and bound.query_sha256 != current.query_sha256:
+        changes.append(f"it was {describe_query(bound)} and is {describe_query(current)}")
+    if bound.declarations is not None and current.declarations is not None:
+        changes += compare_declarations(bound.declarations, current.declarations)
+    return changes
+
+
+def describe_query(table: BoundTable) -> str:
+    """Return what made a table whose query is known."""
+    if table.query_sha256 is None:
+        return "no extract"
+    return f"an extract of the query {table.query_sha256[:_SHOWN_DIGITS]}"
+
+
+def describe_remedy(federation: str, is_released: bool) -> str:
+    """Return what a member can do about a changed table."""
+    if is_released:
+        return f"Restore the table, or run `fedbucket withdraw client.toml --study {federation}`"
+    return f"Restore the table, or review it with `fedbucket approve client.toml --study {federation} --confirm-table`"
+
+
+def is_same_source(folder: Path, one: str, other: str) -> bool:
+    """Return whether two values of `data` are equal, or are spellings of one path."""
+    if "://" in one or "://" in other:
+        return one.rstrip("/") == other.rstrip("/")
+    return os.path.realpath(folder / one) == os.path.realpath(folder / other)
+
+
+def _observe(member: Member, client: ClientSettings, settings: FederationSettings, with_query: bool) -> BoundTable:
+    sheet = client.file.sheet if client.file else None
+    table = BoundTable(
+        name=client.table_name,
+        source=client.data,
+        sheet=sheet,
+        ledger=ledger_for(client, settings),
+        declarations=read_declarations(client.file, settings.table),
+    )
+    return _add_query(member, table) if with_query else table
+
+
+def _add_query(member: Member, table: BoundTable) -> BoundTable:
+    digest = find_query_digest(member.folder, table.source, member.client.settings.identity)
+    return table.model_copy(update={"query_sha256": digest, "is_query_known": True})
+
+
+def _count_records(member: Member, federation: str) -> int:
+    listed = (keys.parse(info.key) for info in member.approvals.list(keys.TableApproval.prefix(federation=federation)))
+    return max((key.number for key in listed if isinstance(key, keys.TableApproval)), default=0)
+
+
+def _find_released(member: Member, federation: str) -> BoundTable | None:
+    table = find(member.state, str(keys.ReleasedTable(federation)), BoundTable)
+    if table is None:
+        return None
+    declarations = find(member.state, str(keys.ReleasedDeclarations(federation)), Declarations)
+    return _declaring(table, declarations or _find_declarations(member, federation, _count_records(member, federation)))
+
+
+def _find_reviewed(member: Member, federation: str, number: int) -> BoundTable | None:
+    record = find(member.approvals, str(keys.TableApproval(federation, number)), TableApproval)
+    table = record.table if record else None
+    if table is None or not table.is_query_known:
+        table = find(member.state, str(keys.SeenTable(federation, number)), BoundTable) or table
+    return table and _declaring(table, _find_declarations(member, federation, number))
+
+
+def _find_declarations(member: Member, federation: str, number: int) -> Declarations | None:
+    return find(member.approvals, str(keys.ApprovedDeclarations(federation, number)), Declarations)
+
+
+def _declaring(table: BoundTable, declarations: Declarations | None) -> BoundTable:
+    return table.model_copy(update={"declarations": declarations})
+
+
+def _fix_table(member: Member, federation: str, bound: BoundTable) -> BoundTable:
+    """Store the table of the first release unless one is stored, and return the stored one."""
+    table = _create_once(member, str(keys.ReleasedTable(federation)), bound)
+    if bound.declarations is None:
+        return table
+    return _declaring(table, _create_once(member, str(keys.ReleasedDeclarations(federation)), bound.declarations))
+
+
+def _create_once(member: Member, key: str, record: _Record) -> _Record:
+    """Store a record in private state unless the key is taken, and return what the key holds."""
+    if not exists(member.state, key):
+        with suppress(AlreadyExists):
+            member.state.create(key, record.to_bytes())
+    return record.from_bytes(member.state.read(key), key)

@@ -1,0 +1,154 @@
+"""Which privacy ledger pays for a study, and the reservation of its cost."""
+
+from bisect import bisect_right
+from dataclasses import dataclass, replace
+from itertools import product
+
+from fedbucket.client.consortium.approvals import Approval, has_ended
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.ledger.chain import Chain
+from fedbucket.client.ledger.ledger import Ledger, Spending, charge_for, events_of, read_chains
+from fedbucket.client.ledger.round_account import spending_of
+from fedbucket.client.ledger.shares import share_of_events
+from fedbucket.client.privacy.accounting import PrivacyEvent, epsilon, epsilon_without_masks
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.client.table_choice import list_same_persons, select_table
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.privacy.promise import TotalEpsilon, can_cost_both_totals
+from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings, Guarantee
+
+_LONGEST_STEM = 40  # characters of a data set's name that fit in a second ledger's name (at most 63)
+
+
+@dataclass(frozen=True)
+class Cost:
+    """The effect of a study on a ledger. Each ε is at the budget's δ, for the budget's unit.
+
+    Attributes:
+        spent: the ε of all charges so far.
+        committed: the same, plus the reservations of other studies.
+        after: the same, plus all rounds of this study.
+        affordable_rounds: how many of its rounds, from the first, the budget can pay for.
+        share, share_after: the share of the budget that all its rounds take, and the same with all other studies. None
+            if the ledger would hold steps of DP-SGD.
+    """
+
+    spent: float
+    committed: float
+    after: float
+    affordable_rounds: int
+    share: float | None = None
+    share_after: float | None = None
+
+
+def is_same_unit(budget: Budget | None, guarantee: Guarantee | Budget) -> bool:
+    """Return whether a budget can pay for a guarantee: the ε of different units never add up."""
+    return budget is not None and (budget.unit, budget.adjacency) == (guarantee.unit, guarantee.adjacency)
+
+
+def dataset_for(client: ClientSettings, guarantee: Guarantee | Budget) -> str:
+    """Return the name of the ledger that pays. A data set has one per unit, so no approval gets a fresh budget."""
+    if is_same_unit(client.budget, guarantee):
+        return client.dataset
+    return _name_unit_ledger(client.dataset, guarantee.unit, guarantee.adjacency)
+
+
+def list_unit_ledgers(dataset: str) -> set[str]:
+    """Return the names that a data set's ledgers can have, for any unit."""
+    terms = product(("example", "person", "client"), ("add-or-remove", "replace-one"))
+    return {dataset, *(_name_unit_ledger(dataset, unit, adjacency) for unit, adjacency in terms)}
+
+
+def _name_unit_ledger(dataset: str, unit: str, adjacency: str) -> str:
+    stem = dataset if len(dataset) <= _LONGEST_STEM else sha256(dataset.encode())[:16]
+    return f"{stem}-{unit}" + ("-replace-one" if adjacency == "replace-one" else "")
+
+
+def ledger_for(client: ClientSettings, settings: FederationSettings) -> str:
+    """Return the ledger that pays for a study on the selected table or, without privacy, the one that notes it."""
+    return dataset_for(client, settings.guarantee) if settings.guarantee else client.dataset
+
+
+def paying_settings(client: ClientSettings, settings: FederationSettings, other: Budget | None) -> ClientSettings:
+    """Return the client's settings with the table that answers a study, and the ledger and budget that pay.
+
+    Args:
+        other: the budget that an approver granted for another unit.
+
+    Raises:
+        ConsentRefused: no table answers to the study, or no budget was granted for its unit.
+    """
+    client = select_table(client, settings)
+    if (guarantee := settings.guarantee) is None or is_same_unit(client.budget, guarantee):
+        return client
+    if not is_same_unit(other, guarantee):
+        raise ConsentRefused(
+            f"{settings.name} protects {guarantee.in_words}, and {client.id} has no budget for that unit"
+        )
+    return client.model_copy(update={"dataset": dataset_for(client, guarantee), "budget": other})
+
+
+def plan_spending(client: str, settings: FederationSettings, chain: Chain | None = None) -> list[Spending]:
+    """Return what each round of a study will cost the client; empty without differential privacy.
+
+    Under an outdated hold-out rule the evaluation rounds add to the others, unless `chain` shows that an earlier
+    version has reserved or charged the study otherwise.
+    """
+    mechanisms = ((mechanism_of(settings, client, round_), round_) for round_ in range(settings.total_rounds))
+    spendings = [spending_of(mechanism, round_) for mechanism, round_ in mechanisms if mechanism]
+    earlier = [*chain.charges.values(), *chain.reserved_charges()] if chain else []
+    has_one_total = any(charge.held_out for charge in earlier if charge.settings_sha256 == settings.sha256)
+    if has_one_total or not can_cost_both_totals(settings):
+        return spendings
+    return [replace(spending, held_out=False) for spending in spendings]
+
+
+def compute_total_epsilon(client: str, settings: FederationSettings, delta: float) -> TotalEpsilon:
+    """Return the ε of the charges that a private study adds to a ledger, at the δ of its budget."""
+    events = events_of(charge_for(spending, settings.sha256) for spending in plan_spending(client, settings))
+    return TotalEpsilon(epsilon(events, delta), epsilon_without_masks(events, delta), delta)
+
+
+def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: FederationSettings) -> Cost:
+    """Return a study's effect on a ledger, or on a new one if `ledger` is None. Nothing is written."""
+    chain = ledger.chain() if ledger else None
+    charges = list(chain.charges.values()) if chain else []
+    others = [each for each in chain.reserved_charges() if each.settings_sha256 != settings.sha256] if chain else []
+    paid = {charge.round for charge in charges if charge.settings_sha256 == settings.sha256}
+    planned = [charge_for(spending, settings.sha256) for spending in plan_spending(client, settings, chain)]
+
+    def events_after(rounds: int) -> list[PrivacyEvent]:
+        unpaid = [charge for charge in planned[:rounds] if charge.round not in paid]
+        return events_of([*charges, *others, *unpaid])
+
+    def epsilon_after(rounds: int) -> float:
+        return epsilon(events_after(rounds), budget.delta)
+
+    after, affordable = epsilon_after(len(planned)), len(planned)
+    if after > budget.epsilon:
+        affordable = bisect_right(range(1, len(planned)), budget.epsilon, key=epsilon_after)
+    share_after = share_of_events(events_after(len(planned)), budget)
+    share = None if share_after is None else share_of_events(events_of(planned), budget)
+    return Cost(epsilon(events_of(charges), budget.delta), epsilon_after(0), after, affordable, share, share_after)
+
+
+def reserve_cost(member: Member, settings: FederationSettings, approval: Approval) -> None:
+    """Reserve the approved rounds of a study in the ledger that pays; raises BudgetExceeded, LedgerError."""
+    payer = paying_settings(member.client.settings, settings, approval.other_budget)
+    if settings.guarantee is not None and payer.budget is not None:
+        planned, same_persons = plan_spending(member.id, settings)[: approval.rounds], list_same_persons(payer)
+        spendings = [replace(spending, same_persons=same_persons) for spending in planned]
+        Ledger(member.state, payer.dataset, member.client.entries).reserve(payer.budget, spendings)
+
+
+def free_reservations(member: Member) -> bool:
+    """End the reservation of every study that has ended, was left or has expired; return whether another is left."""
+    has_reservation = False
+    for chain in read_chains(member.state, member.client.entries):
+        for digest, reservation in chain.reservations.items():
+            if has_ended(member, reservation.federation):
+                Ledger(member.state, chain.genesis.dataset, member.client.entries).end_reservation(digest)
+            else:
+                has_reservation = True
+    return has_reservation

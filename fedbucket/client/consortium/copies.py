@@ -1,0 +1,93 @@
+"""Copies of a study's public objects in private state, under the same keys.
+
+Across clouds only the function's identity can read the parent bucket, so approvers read these copies. They also let a
+member delete keys and free budget when the parent cannot be reached.
+"""
+
+import logging
+from contextlib import suppress
+
+from fedbucket.client.consortium.member import Member
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import list_member_lists, proposal_key
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import AlreadyExists, ConsentRefused, DifferentContent, NotFound, UpgradeNeeded
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.records import Finished
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import ANY_SIZE, READ_LIMIT, Store, exists
+
+log = logging.getLogger(__name__)
+
+
+def read_copied_proposal(member: Member, federation: str) -> FederationSettings:
+    """Return the settings that `copy_proposal` has copied; raises NotFound before that, and UpgradeNeeded."""
+    member.state.stat(proposal_key(federation))
+    return _read_study_settings(member.state, federation)
+
+
+def copy_proposal(member: Member, federation: str) -> FederationSettings:
+    """Copy a study's settings and the member lists, once, and return the copied settings.
+
+    The first call logs the event "approval_waiting", for which the Terraform modules offer an alert.
+
+    Raises:
+        UpgradeNeeded: this version cannot read the settings. They were copied, so that a person can decline them.
+    """
+    with suppress(NotFound):
+        return read_copied_proposal(member, federation)
+    parent = member.open_parent(federation)
+    try:  # validates them before the copy
+        is_asked, advice = _read_study_settings(parent, federation).entry(member.id) is not None, "run"
+    except UpgradeNeeded as error:
+        is_asked, advice = error.concerns(member.id), "upgrade fedbucket, or decline it with"
+    for key in [*list_member_lists(parent, member.membership(federation).name), keys.Settings(federation)]:
+        _copy(parent, member.state, str(key))
+    with suppress(NotFound):  # 0.2.0 states no version
+        _copy(parent, member.state, str(keys.RequiredVersion(federation)))
+    if is_asked and not exists(parent, str(keys.Opening(federation))):
+        fields = {"event_type": "approval_waiting", "federation": federation}
+        log.warning("%s: waiting for approval: %s `fedbucket approve`", federation, advice, extra={"fields": fields})
+    _copy(parent, member.state, proposal_key(federation))  # last: it marks the copy as complete
+    return _read_study_settings(member.state, federation)
+
+
+def _read_study_settings(store: Store, federation: str) -> FederationSettings:
+    settings = read_settings(store, federation)
+    if settings.name != federation or settings.study is None:
+        raise ConsentRefused(f"{keys.Settings(federation)} in {store.url} holds the settings of {settings.name}")
+    return settings
+
+
+def copy_status(member: Member, federation: str) -> None:
+    """Copy a study's opening, its stop request, and this client's departure and rejections, where they exist.
+
+    The departure outlasts a backup from before the withdrawal, and its copy outlasts a parent that deletes it.
+    """
+    parent = member.open_parent(federation)
+    rejections = [info.key for info in parent.list(keys.Rejection.prefix(federation=federation, client=member.id))]
+    statuses = (keys.Departure(federation, member.id), keys.Opening(federation), keys.Stop(federation))
+    for key in (*map(str, statuses), *rejections):
+        with suppress(NotFound):
+            _copy(parent, member.state, key)
+
+
+def copy_ending(member: Member, finished: Finished, federation: str) -> None:
+    """Copy a study's final model, model 0 and finished.json; raises DifferentContent if the digest is wrong.
+
+    Only model 0 shows whether any round has changed the weights.
+    """
+    parent, key = member.open_parent(federation), str(keys.Model(federation, finished.round))
+    if not exists(member.state, key):
+        if sha256(model := parent.read(key, limit=ANY_SIZE)) != finished.sha256:
+            raise DifferentContent(f"{key} in {parent.url} does not have the SHA-256 that finished.json names")
+        with suppress(AlreadyExists):
+            member.state.create(key, model)
+    _copy(parent, member.state, str(keys.Model(federation, 0)), ANY_SIZE)
+    _copy(parent, member.state, str(keys.Finished(federation)))
+
+
+def _copy(source: Store, target: Store, key: str, limit: int = READ_LIMIT) -> None:
+    if not exists(target, key):
+        with suppress(AlreadyExists):
+            target.create(key, source.read(key, limit=limit))

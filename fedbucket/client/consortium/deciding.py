@@ -1,0 +1,98 @@
+"""Recording a person's decision on a study: what `fedbucket approve` and `fedbucket withdraw` write."""
+
+from contextlib import suppress
+
+from fedbucket.client.blocks import ClientBlocks
+from fedbucket.client.consortium.approvals import Approval, Revocation, check_approval, find_approval, has_ended
+from fedbucket.client.consortium.bindings import BoundTable, describe_remedy, has_released, observe_table, record_table
+from fedbucket.client.consortium.budgets import free_reservations, reserve_cost
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.ledger.ledger import Ledger, read_chains
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AlreadyExists, ConsentRefused
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import exists
+
+
+def record_approval(
+    member: Member, settings: FederationSettings, approval: Approval, table: BoundTable | None = None
+) -> None:
+    """Reserve the study's cost if it is approved, and store the decision. The client's next sweep relays it.
+
+    Args:
+        table: the one that was reviewed; None for the one that the settings name now.
+
+    Raises:
+        ConsentRefused: the study was decided on before, no longer waits, or does not match the approval.
+        BudgetExceeded, LedgerError: the cost cannot be reserved. No decision was stored.
+    """
+    check_approval(member, settings, approval)
+    if exists(member.state, str(keys.Opening(settings.name))):
+        raise ConsentRefused(f"{settings.name} no longer waits for approvals: it has started or ended")
+    if find_approval(member, settings.name) is not None:
+        raise _already_decided(member, settings.name)
+    free_reservations(member)
+    if approval.answer == "ready":
+        reserve_cost(member, settings, approval)
+        reviewed = table or observe_table(member, settings, with_query=False)
+        record_table(member, settings.name, reviewed, approval.approver)  # first: no approval is without it
+    try:
+        member.approvals.create(str(keys.Approval(settings.name)), approval.to_bytes())
+    except AlreadyExists:
+        raise _already_decided(member, settings.name) from None
+
+
+def record_table_change(member: Member, settings: FederationSettings, table: BoundTable, approver: str) -> None:
+    """Let an approval hold for another table, and move its reservation to that table's ledger.
+
+    Raises:
+        ConsentRefused: the approval is not in force, or something was released under it.
+        BudgetExceeded, LedgerError: the cost cannot be reserved. Nothing was changed.
+    """
+    approval = find_approval(member, settings.name)
+    if approval is None or has_ended(member, settings.name):
+        raise ConsentRefused(f"{member.id} has no approval of {settings.name} in force, so there is nothing to confirm")
+    if has_released(member, settings.name):
+        remedy = describe_remedy(settings.name, is_released=True)
+        raise ConsentRefused(f"{settings.name} has had a release, so its table can no longer be changed. {remedy}")
+    reserve_cost(member, settings, approval)
+    record_table(member, settings.name, table, approver)
+    for chain in read_chains(member.state, member.client.entries):
+        if chain.genesis.dataset != table.ledger:
+            Ledger(member.state, chain.genesis.dataset, member.client.entries).end_reservation(settings.sha256)
+
+
+def record_refusal(member: Member, refusal: Approval) -> None:
+    """Store a refusal, for which the study's settings need not be readable; raises ConsentRefused after a decision."""
+    assert refusal.answer != "ready", "an approval reserves the study's cost"
+    try:
+        member.approvals.create(str(keys.Approval(refusal.federation)), refusal.to_bytes())
+    except AlreadyExists:
+        raise _already_decided(member, refusal.federation) from None
+
+
+def record_withdrawal(member: Member, federation: str, approver: str) -> None:
+    """Withdraw the client from a study and free its reservation. From now on it is charged for no further round.
+
+    The client's next sweep deletes the masking key and informs the parent.
+
+    Raises:
+        ConsentRefused: the study was not approved.
+    """
+    if (approval := find_approval(member, federation)) is None or approval.answer != "ready":
+        raise ConsentRefused(
+            f"{member.id} has not approved {federation}, so there is nothing to withdraw. To refuse a waiting study, "
+            "run `fedbucket approve --decline`"
+        )
+    revocation = Revocation(federation=federation, approver=approver, decided_at=int(member.clock()))
+    with suppress(AlreadyExists):
+        member.approvals.create(str(keys.Revocation(federation)), revocation.to_bytes())
+    free_reservations(member)
+    ClientBlocks(member.client.settings).delete(federation)
+
+
+def _already_decided(member: Member, federation: str) -> ConsentRefused:
+    return ConsentRefused(
+        f"{member.id} has already decided on {federation}, and a decision cannot be changed. To leave an approved "
+        "study, run `fedbucket withdraw`"
+    )

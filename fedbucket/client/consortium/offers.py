@@ -1,0 +1,59 @@
+"""A member's own offers. A person stores them beside the approvals, and the client relays them to the parent."""
+
+from contextlib import suppress
+
+from fedbucket.client.consortium.member import Member
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.offers import Offer, list_newest_offers
+from fedbucket.protocol.errors import AlreadyExists
+
+
+def record_offer(member: Member, consortium: str, table: str, examples: int | None, persons: int | None) -> Offer:
+    """Sign and store an offer, which replaces earlier ones of that table. Without `examples` it retracts them."""
+    from fedbucket.client.consortium.private_keys import read_signing_key  # needs the extra "secure"
+
+    offer = Offer(
+        consortium=consortium,
+        id=member.membership(consortium).id,
+        client=member.id,
+        table=table,
+        examples=examples,
+        persons=persons,
+        offered_at=int(member.clock()),
+    )
+    signature = read_signing_key(member.state, consortium).sign(offer.signed_text).hex()
+    offer = offer.model_copy(update={"signature": signature})
+    newest = _list_newest(member, consortium).get(table)
+    member.approvals.create(
+        str(keys.KeptOffer(consortium, table, newest.number + 1 if newest else 0)), offer.to_bytes()
+    )
+    return offer
+
+
+def list_own_offers(member: Member, consortium: str) -> list[Offer]:
+    """Return the newest offer or retraction of each table. Only the member's own buckets are read."""
+    newest = _list_newest(member, consortium).values()
+    return [Offer.from_bytes(member.approvals.read(str(key)), str(key)) for key in newest]
+
+
+def send_offers(member: Member, consortium: str) -> None:
+    """Upload the offers that the parent lacks. One waits until the client's own settings have its table."""
+    labels = member.membership(consortium).tables
+    due = [offer for offer in list_own_offers(member, consortium) if offer.examples is None or offer.table in labels]
+    if not due:
+        return
+    parent = member.open_parent(consortium)
+    sent = list_newest_offers(parent, consortium, member.id)
+    for offer in due:
+        newest = sent.get(offer.table)
+        earlier = Offer.read(parent, str(newest)) if newest else None
+        if earlier is not None and (earlier == offer or earlier.offered_at > offer.offered_at):  # a restored backup
+            continue
+        key = keys.Offer(consortium, member.id, offer.table, newest.number + 1 if newest else 0)
+        with suppress(AlreadyExists):  # another instance was first
+            parent.create(str(key), offer.to_bytes())
+
+
+def _list_newest(member: Member, consortium: str) -> dict[str, keys.KeptOffer]:
+    listed = (keys.parse(info.key) for info in member.approvals.list(keys.KeptOffer.prefix(consortium=consortium)))
+    return {key.table: key for key in listed if isinstance(key, keys.KeptOffer)}

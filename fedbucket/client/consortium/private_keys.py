@@ -1,0 +1,56 @@
+"""A member's private keys: one lasting signing key per consortium, and one masking key per study."""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from fedbucket.client.masking.private_key import parse_key, public_line
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AlreadyExists, ConsentRefused, NotFound
+from fedbucket.protocol.stores import Store
+
+_KEY_BYTES = 32
+_SIGNING = "ed25519-private:"
+
+
+def create_signing_key(state: Store, consortium: str, random_bytes: Callable[[int], bytes]) -> Ed25519PrivateKey:
+    """Return the member's signing key, which is created in private state unless it exists."""
+    with suppress(AlreadyExists):
+        state.create(str(keys.SigningKey(consortium)), f"{_SIGNING}{random_bytes(_KEY_BYTES).hex()}\n".encode())
+    return read_signing_key(state, consortium)
+
+
+def read_signing_key(state: Store, consortium: str) -> Ed25519PrivateKey:
+    """Return the member's signing key; raises ConsentRefused if it is missing or damaged."""
+    key = str(keys.SigningKey(consortium))
+    try:
+        return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(state.read(key).decode().removeprefix(_SIGNING)))
+    except (NotFound, ValueError) as error:
+        raise ConsentRefused(
+            f"{key} in {state.url}: expected the signing key that `fedbucket join` created. Restore it, or join again "
+            "and send the new card to the parent"
+        ) from error
+
+
+def create_masking_key(store: Store, federation: str, random_bytes: Callable[[int], bytes]) -> str:
+    """Return the public half of a study's masking key, which is created unless it exists.
+
+    Call it only before the client's decision is stored. The key is random, not derived, so deleting it is final.
+    """
+    with suppress(AlreadyExists):
+        store.create(str(keys.MaskingKey(federation)), f"x25519-private:{random_bytes(_KEY_BYTES).hex()}\n".encode())
+    return public_line(read_masking_key(store, federation))
+
+
+def read_masking_key(store: Store, federation: str) -> X25519PrivateKey:
+    """Return a study's masking key; raises ConsentRefused if it was deleted or is damaged."""
+    key = str(keys.MaskingKey(federation))
+    with suppress(NotFound):
+        if (private := parse_key(store.read(key).decode("ascii", "replace"))) is not None:
+            return private
+    raise ConsentRefused(
+        f"{key} in {store.url} is missing or damaged, and a masking key is never recreated. Nothing was sent: run "
+        "`fedbucket withdraw`, and ask the parent for a new study"
+    )

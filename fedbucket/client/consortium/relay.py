@@ -1,0 +1,311 @@
+"""A member's side of a study: it relays a person's decision, answers the rounds, and cleans up afterwards.
+
+    public/study.S ─copy─▶ private state ─ a person ─▶ approvals/S ─decide─▶ reservation, masking key,
+    decisions/S (private state) ─▶ updates/C/S/study.decision … public/S/opening ─▶ the rounds of `client.rounds`
+
+Every step can be repeated, and can be interrupted anywhere.
+"""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Literal
+
+from fedbucket.client import rounds
+from fedbucket.client.consortium.approvals import (
+    Approval,
+    check_approval,
+    check_approval_is_own,
+    departure_reason,
+    drop_closed_studies,
+    find_approval,
+    has_ended,
+)
+from fedbucket.client.consortium.bindings import complete_bound_table, require_bound_table
+from fedbucket.client.consortium.budgets import free_reservations, reserve_cost
+from fedbucket.client.consortium.copies import copy_ending, copy_proposal, copy_status, read_copied_proposal
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.offers import send_offers
+from fedbucket.client.consortium.private_keys import create_masking_key, read_signing_key
+from fedbucket.client.consortium.tasks import find_task, installed_here, record_installed, runs_encoder
+from fedbucket.client.consortium.terms import study_client, study_settings
+from fedbucket.client.consortium.uncharged import compare_ledger, require_complete_ledger
+from fedbucket.client.rounds import Client
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import Decision, DeclineCode, Departure, Opening, list_studies
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.endings import ending
+from fedbucket.protocol.errors import (
+    AccessDenied,
+    AlreadyExists,
+    ConsentRefused,
+    FedbucketError,
+    NotFound,
+    StoreError,
+    StoreUnavailable,
+    UpgradeNeeded,
+)
+from fedbucket.protocol.failures import collect_failures
+from fedbucket.protocol.records import Finished
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.versions import require_version
+
+log = logging.getLogger(__name__)
+
+_UNSIGNED = "0" * 128
+
+
+def handle(member: Member, event: ObjectCreated) -> None:
+    """Run the step that a new object in the client's inbox triggers, for a study or a stand-alone federation."""
+    federation = getattr(keys.parse(event.key), "federation", "")
+    if keys.consortium_of(federation) is None:
+        rounds.handle(member.client, event)
+    elif (client := prepare_study(member, federation)) is not None:
+        rounds.handle(client, event)
+
+
+def send_heartbeats(member: Member) -> None:
+    """Show every parent that the member runs. Call it before anything reads data, so that no row can affect it."""
+    for membership in member.client.settings.consortium:
+        with suppress(FedbucketError, OSError):  # a bucket that cannot be opened fails the sweep itself
+            member.heartbeats.send(member.open_parent(membership.name), membership.name, member.id, member.clock())
+
+
+def sweep(
+    member: Member, observe: rounds.Observer = lambda *_: None, on_ready: Callable[[], None] = lambda: None
+) -> None:
+    """Advance every stand-alone federation and every study; raises an ExceptionGroup if some failed."""
+    started = member.client.pace.clock()
+    failures: list[Exception] = []
+    with collect_failures(failures):
+        clean_up(member)  # first: it needs no parent, and training may use up the time
+    send_heartbeats(member)
+    running: list[Client] = []
+    for membership in member.client.settings.consortium:
+        with collect_failures(failures):
+            record_installed(member, membership.name)
+            for federation in _list_unless_waiting(member, membership.name):
+                with collect_failures(failures):
+                    running += filter(None, [_advance_study(member, federation, on_ready)])
+        with collect_failures(failures), suppress(AccessDenied):  # before its admission; the listing reports that
+            send_offers(member, membership.name)
+    for client in (member.client, *running):
+        for agreement in client.settings.agreement:
+            with collect_failures(failures):
+                answer = rounds.sweep_federation(client, agreement, started)
+                observe(client, agreement, answer is not None)
+    if failures:
+        raise ExceptionGroup("sweep", failures)
+
+
+def _advance_study(member: Member, federation: str, on_ready: Callable[[], None] = lambda: None) -> Client | None:
+    """Close a study, or prepare it. One that needs a later version is reported, and is no failure of the sweep."""
+    try:
+        return None if close_if_finished(member, federation) else prepare_study(member, federation, on_ready=on_ready)
+    except UpgradeNeeded as error:
+        log.warning("%s", error, extra={"fields": {"event_type": "upgrade_needed", "federation": federation}})
+        return None
+
+
+def list_open_studies(member: Member, consortium: str) -> list[str]:
+    """Return the studies in the parent bucket that the member has not closed."""
+    studies = list_studies(member.open_parent(consortium), consortium)
+    return drop_closed_studies(member, consortium, studies)
+
+
+def _list_unless_waiting(member: Member, consortium: str) -> list[str]:
+    """Return the open studies. Until the member has seen one, a denied listing means that it awaits admission."""
+    try:
+        return list_open_studies(member, consortium)
+    except (NotFound, StoreUnavailable):
+        raise
+    except StoreError as error:  # across clouds, the member has no credentials before the parent's reply
+        if list_studies(member.state, consortium):
+            raise
+        message = "%s: not admitted yet: waiting for access to the parent bucket (%s)"
+        log.warning(message, consortium, error, extra={"fields": {"event_type": "admission_waiting"}})
+        return []
+
+
+def prepare_study(
+    member: Member,
+    federation: str,
+    on_decided: Callable[[], None] = lambda: None,
+    on_ready: Callable[[], None] = lambda: None,
+) -> Client | None:
+    """Copy a study, relay the decision on it, and return the client for its rounds; None if there are none to answer.
+
+    Args:
+        on_decided: called if a person has decided and the study still waits for others.
+        on_ready: called if this call has sent the decision "ready".
+
+    Raises:
+        ConsentRefused: the study is not what was approved, or its task is not installed. Nothing was charged.
+        BudgetExceeded, LedgerError: the study's cost could not be reserved.
+        UpgradeNeeded: the study needs a later version, and the member has neither declined nor left it.
+    """
+    try:
+        settings = _read_or_copy_proposal(member, federation)
+    except UpgradeNeeded as error:
+        if error.concerns(member.id) and not _relay_refusal(member, federation):
+            raise
+        return None
+    if settings.entry(member.id) is None or exists(member.state, str(keys.Closed(federation))):
+        return None
+    copy_status(member, federation)
+    opening = find(member.state, str(keys.Opening(federation)), Opening)
+    approval = find_approval(member, federation)
+    is_ready = opening is not None and member.id in opening.ready
+    if approval is None and not is_ready:  # a client is ready without an approval only after a restored backup
+        return None
+    if approval is not None and opening is None:
+        sent = _send_decision(member, federation, partial(_decide, member, settings, approval))
+        if sent is not None and sent.answer == "ready":
+            on_ready()
+        if not has_ended(member, federation):
+            complete_bound_table(member, settings)
+        on_decided()
+    if _send_departure(member, federation, approval):
+        return None
+    if approval is None or approval.answer != "ready" or opening is None or not is_ready:
+        return None
+    return study_client(member, settings, approval, opening)
+
+
+def _read_or_copy_proposal(member: Member, federation: str) -> FederationSettings:
+    try:
+        return read_copied_proposal(member, federation)
+    except NotFound:
+        compare_ledger(member.client, member.membership(federation))  # before an approver can see the study
+        return copy_proposal(member, federation)
+
+
+def _relay_refusal(member: Member, federation: str) -> bool:
+    """Relay a refusal of, or a departure from, a study that cannot be read; return whether it goes without us."""
+    copy_status(member, federation)
+    opening = find(member.state, str(keys.Opening(federation)), Opening)
+    if opening is not None and member.id not in opening.ready:
+        return True
+    approval = find_approval(member, federation)
+    if approval is None:
+        return False
+    if opening is None and has_ended(member, federation):
+        check_approval_is_own(member, federation, approval)
+        answer = "declined" if approval.answer == "ready" else approval.answer
+        _send_decision(member, federation, partial(_sign_decision, member, approval, answer))
+        return True
+    return _send_departure(member, federation, approval)
+
+
+def _send_departure(member: Member, federation: str, approval: Approval | None) -> bool:
+    """Inform the parent if the member has withdrawn or its approval has expired; return whether it has."""
+    reason = departure_reason(member, federation, approval)
+    if reason is not None:
+        departure = Departure(federation=federation, client=member.id, reason=reason)
+        _create_once(member.open_parent(federation), str(keys.Departure(federation, member.id)), departure.to_bytes())
+    return reason is not None
+
+
+def _is_on_roster(member: Member, federation: str) -> bool:
+    try:
+        return copy_proposal(member, federation).entry(member.id) is not None
+    except UpgradeNeeded as error:
+        return error.concerns(member.id)
+
+
+def close_if_finished(member: Member, federation: str) -> bool:
+    """If a study has ended, delete its key, free its reservation and copy its result; return whether it has."""
+    if (finished := find(member.open_parent(federation), str(keys.Finished(federation)), Finished)) is None:
+        return False
+    member.masking_keys.remove(str(keys.MaskingKey(federation)))  # first, so that no error below can preserve the key
+    if _is_on_roster(member, federation):
+        compare_ledger(member.client, member.membership(federation))
+        copy_status(member, federation)
+        copy_ending(member, finished, federation)
+        fields = {"event_type": "study_closed", "federation": federation, "reason": finished.reason}
+        log.info("%s: study closed: %s", federation, ending(finished.round, finished.reason), extra={"fields": fields})
+    _create_once(member.state, str(keys.Closed(federation)), finished.to_bytes())
+    clean_up(member)
+    return True
+
+
+def clean_up(member: Member) -> bool:
+    """Delete the masking key and free the reservation of every study in which the client releases nothing more.
+
+    Returns:
+        Whether a key or a reservation is left.
+    """
+    has_key = False
+    for info in list(member.masking_keys.list("")):
+        if not isinstance(key := keys.parse(info.key), keys.MaskingKey):
+            continue
+        if has_ended(member, key.federation):
+            member.masking_keys.remove(info.key)
+        else:
+            has_key = True
+    return free_reservations(member) or has_key
+
+
+def _send_decision(member: Member, federation: str, decide: Callable[[], Decision]) -> Decision | None:
+    """Upload and return the client's signed decision; None if the parent already has it.
+
+    It is stored first, so that every attempt uploads the same one.
+    """
+    parent, key = member.open_parent(federation), str(keys.Decision(federation, member.id))
+    if exists(parent, key):
+        return None
+    kept = str(keys.KeptDecision(federation))
+    if not exists(member.state, kept):
+        _create_once(member.state, kept, decide().to_bytes())
+    decision = Decision.from_bytes(member.state.read(kept), kept)
+    if decision.client != member.id:
+        raise ConsentRefused(f"{member.state.url} is the private state of {decision.client}: give each client its own")
+    _create_once(parent, key, decision.to_bytes())
+    log.info("%s: sent the decision: %s", federation, decision.answer)
+    return decision
+
+
+def _decide(member: Member, settings: FederationSettings, approval: Approval) -> Decision:
+    """Return the signed decision. Before "ready", table and encoder are checked, the cost reserved and a key made."""
+    check_approval(member, settings, approval)
+    answer, masking_key = approval.answer, None
+    if answer == "ready" and departure_reason(member, settings.name, approval):
+        answer = "declined"
+    if answer == "ready":
+        require_version(member.state, settings.name)
+        member.check_header(settings)  # first: a missing table must not be bound as one without a query
+        require_bound_table(member, settings)
+        study_settings(member, settings, find_task(installed_here(member), settings), approval.other_budget)
+        if settings.guarantee is not None:
+            require_complete_ledger(member.client, settings.name)
+        if runs_encoder(settings):
+            member.load_encoder(settings)
+        reserve_cost(member, settings, approval)
+        if settings.secure_aggregation is not None:
+            masking_key = create_masking_key(member.masking_keys, settings.name, member.client.random_bytes)
+    return _sign_decision(member, approval, answer, masking_key)
+
+
+def _sign_decision(
+    member: Member, approval: Approval, answer: Literal["ready"] | DeclineCode, masking_key: str | None = None
+) -> Decision:
+    decision = Decision(
+        federation=approval.federation,
+        client=member.id,
+        settings_sha256=approval.settings_sha256,
+        answer=answer,
+        masking_key=masking_key,
+        rounds=approval.rounds if answer == "ready" else None,
+        signature=_UNSIGNED,
+    )
+    signing_key = read_signing_key(member.state, member.membership(approval.federation).name)
+    return decision.model_copy(update={"signature": signing_key.sign(decision.signed_text).hex()})
+
+
+def _create_once(store: Store, key: str, data: bytes) -> None:
+    if not exists(store, key):
+        with suppress(AlreadyExists):
+            store.create(key, data)

@@ -1,0 +1,120 @@
+"""The task modules that a member has installed. A study names one by its digest, and never delivers code."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import Field
+
+from fedbucket.client.consortium.member import Member
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document, find, sha256
+from fedbucket.protocol.errors import AlreadyExists, ConsentRefused, TaskError
+from fedbucket.protocol.kinds import find_kind
+from fedbucket.protocol.settings import FederationSettings, Sha256
+from fedbucket.protocol.settings.external import EXTERNAL
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.task_files import read_task_files
+
+BUILT_IN_TASK = "table"
+
+
+class Installed(Document):
+    """`installed/N.json`: what a deployment can run, for approvers who cannot see its package.
+
+    Attributes:
+        tasks: the path of each module, by its SHA-256.
+        array_tasks: the digests of the NumPy tasks among them.
+        lacks_encoders: whether it has PyTorch, but not the libraries for pretrained encoders.
+    """
+
+    tasks: dict[Sha256, str]
+    has_torch: bool
+    array_tasks: tuple[Sha256, ...] = Field((), exclude_if=lambda digests: not digests)
+    lacks_encoders: bool = Field(False, exclude_if=lambda lacks: not lacks)
+
+
+def list_task_files(folder: Path) -> dict[str, str]:
+    """Return the relative path of each task in `folder`/tasks, by its SHA-256. Only these run before an approval.
+
+    A task's files may lie in tasks/ itself, or in a folder of their own there.
+    """
+    tasks = folder / "tasks"
+    return _list_tasks(folder, [tasks, *sorted(tasks.glob("*/*.py")), *sorted(tasks.glob("*"))])
+
+
+def list_approvable_files(folder: Path) -> dict[str, str]:
+    """Like `list_task_files`, but also the tasks in `folder` itself, where a function's package has them.
+
+    Run one of them only if a person has approved its digest.
+    """
+    return _list_tasks(folder, sorted(folder.glob("*"))) | list_task_files(folder)
+
+
+def _list_tasks(folder: Path, paths: Iterable[Path]) -> dict[str, str]:
+    tasks: dict[str, str] = {}
+    for path in paths:
+        with suppress(TaskError, OSError):  # what is no task, or cannot be read, is not installed
+            files, name = read_task_files(path), path.relative_to(folder).as_posix()
+            tasks[files.sha256] = name
+            if path.is_file():
+                tasks[sha256(files.code)] = name  # a study may name this file alone
+    return tasks
+
+
+def installed_here(member: Member) -> Installed:
+    """Return what this process can run."""
+    tasks = dict(member.list_tasks())
+    array_tasks = tuple(sorted(digest for digest, path in tasks.items() if member.is_array_task(path)))
+    lacks_encoders = member.has_torch and not member.has_encoders
+    return Installed(tasks=tasks, has_torch=member.has_torch, array_tasks=array_tasks, lacks_encoders=lacks_encoders)
+
+
+def runs_encoder(settings: FederationSettings) -> bool:
+    """Return whether a study's members run a pretrained encoder. Statistics on an encoder's rows do not."""
+    return settings.table is not None and settings.table.encoder is not None and find_kind(settings).needs_torch
+
+
+def find_task(installed: Installed, settings: FederationSettings) -> str:
+    """Return the task of a study as an agreement names it; raises ConsentRefused if it cannot run there."""
+    if settings.is_external:
+        return EXTERNAL
+    digest = settings.study.task_sha256 if settings.study else None
+    if digest is not None and digest not in installed.tasks:
+        raise ConsentRefused(
+            f"{settings.name} needs the task module with SHA-256 {digest}, which is not installed or has changed. The "
+            "digest also covers the modules that it imports and, for a folder, all modules and requirements.txt. Get "
+            "these from the parent and review them. Then put them in tasks/ beside client.toml, or upload a package "
+            "that `fedbucket package --task` has built with them"
+        )
+    needs_torch = digest not in installed.array_tasks if digest else find_kind(settings).needs_torch
+    if runs_encoder(settings) and (installed.lacks_encoders or not installed.has_torch):
+        raise ConsentRefused(
+            f"{settings.name} runs a pretrained encoder with PyTorch and transformers, which this client lacks: "
+            "install 'fedbucket[encoders]', or add them to a deployment with --encoders of `join` or `package`"
+        )
+    if needs_torch and not installed.has_torch:
+        raise ConsentRefused(
+            f"{settings.name} trains with PyTorch, which this client lacks: install 'fedbucket[client]', or build the "
+            "function with `fedbucket package --task` instead of --tables"
+        )
+    return installed.tasks[digest] if digest else BUILT_IN_TASK
+
+
+def record_installed(member: Member, consortium: str) -> None:
+    """Record in private state what this deployment can run, if that has changed."""
+    count, last = _read_last(member.state, consortium)
+    if (current := installed_here(member)) != last:
+        with suppress(AlreadyExists):  # another instance wrote first; the next sweep compares again
+            member.state.create(str(keys.Installed(consortium, count)), current.to_bytes())
+
+
+def read_installed(state: Store, consortium: str) -> Installed | None:
+    """Return what the deployment recorded last; None before its first sweep."""
+    return _read_last(state, consortium)[1]
+
+
+def _read_last(state: Store, consortium: str) -> tuple[int, Installed | None]:
+    listed = [keys.parse(info.key) for info in state.list(keys.Installed.prefix(consortium=consortium))]
+    last = max((key for key in listed if isinstance(key, keys.Installed)), default=None)
+    return (last.number + 1, find(state, str(last), Installed)) if last else (0, None)

@@ -1,0 +1,100 @@
+"""From an approval to the client that trains for a study. Everything that the parent relays is verified here."""
+
+import sys
+from dataclasses import replace
+from functools import partial
+
+from fedbucket.client import consent
+from fedbucket.client.consortium.approvals import Approval, check_approval, has_ended
+from fedbucket.client.consortium.bindings import require_bound_table
+from fedbucket.client.consortium.budgets import paying_settings
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.private_keys import read_masking_key
+from fedbucket.client.consortium.tasks import find_task, installed_here
+from fedbucket.client.consortium.uncharged import require_complete_ledger
+from fedbucket.client.context import Client, StudyTerms
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.approved_rounds import can_give_model, count_rounds_with_quorum
+from fedbucket.protocol.consortium.records import Opening
+from fedbucket.protocol.consortium.signatures import is_valid_decision
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.settings import Agreement, Budget, ClientSettings, FederationSettings
+
+_UNLIMITED = sys.float_info.max  # the pinned digest fixes ε, and the ledger enforces the budget
+
+
+def study_settings(member: Member, settings: FederationSettings, task: str, other: Budget | None) -> ClientSettings:
+    """Return the client's settings as if it had this study's table and one agreement on it; raises ConsentRefused.
+
+    Args:
+        task: as `find_task` returns it.
+        other: as for `paying_settings`.
+    """
+    agreement = Agreement(
+        federation=settings.name,
+        task=task,
+        parent=member.membership(settings.name).parent,
+        key=str(keys.MaskingKey(settings.name)) if settings.secure_aggregation else None,
+        settings_sha256=settings.sha256,
+        mechanisms=(settings.privacy.mechanism,),
+        max_epsilon=_UNLIMITED,
+        max_epsilon_if_masks_fail=_UNLIMITED,
+        share_metrics=True,
+    )
+    own = paying_settings(member.client.settings, settings, other).model_copy(update={"agreement": (agreement,)})
+    consent.check(own, settings.name, settings)
+    return own
+
+
+def study_client(member: Member, settings: FederationSettings, approval: Approval, opening: Opening) -> Client:
+    """Return the client that answers the rounds of a started study.
+
+    Raises:
+        ConsentRefused: the approval, the task code or a relayed decision fails verification.
+    """
+    check_approval(member, settings, approval)
+    _check_opening(settings, approval, opening)
+    task = find_task(installed_here(member), settings)
+    with_quorum = count_rounds_with_quorum(settings, (decision.rounds for decision in opening.ready.values()))
+    signed = opening.ready.get(member.id)  # after a restored backup, it can be narrower than a second approval
+    limits = (approval.rounds, signed.rounds if signed else None, with_quorum)
+    terms = StudyTerms(
+        opening.masking_keys,
+        opening.masking_context,
+        is_approved=lambda: not has_ended(member, settings.name),
+        approved_rounds=min(limit for limit in limits if limit is not None),
+        check_ledger=partial(require_complete_ledger, member.client, settings.name, in_round=True),
+        check_table=partial(require_bound_table, member, settings),
+        fix_table=partial(require_bound_table, member, settings, is_releasing=True),
+    )
+    return replace(
+        member.client,
+        settings=study_settings(member, settings, task, approval.other_budget),
+        open_key=lambda _: read_masking_key(member.masking_keys, settings.name),
+        study=terms,
+        known_entries=member.client.entries,
+    )
+
+
+def _check_opening(settings: FederationSettings, approval: Approval, opening: Opening) -> None:
+    """Raise ConsentRefused unless enough confirmed members have signed that they are ready for this study."""
+    signing_keys = approval.members.signing_keys if approval.members else {}
+    forged = [
+        client
+        for client, decision in opening.ready.items()
+        if decision.answer != "ready"
+        or client not in settings.roster
+        or not is_valid_decision(decision, client, settings, signing_keys)
+    ]
+    needed = settings.needed_to_start
+    problem = None
+    if forged:
+        problem = f"has decisions or masking keys that were not signed for this study by {', '.join(forged)}"
+    elif len(opening.ready) < needed:
+        problem = f"starts the study with {len(opening.ready)} ready clients; expected at least {needed}"
+    elif not can_give_model(settings, (decision.rounds for decision in opening.ready.values())):
+        problem = "starts the study although too few of its rounds were approved to give a model"
+    elif len(set(opening.masking_keys.values())) < len(opening.masking_keys):
+        problem = "has the same masking key for two clients"
+    if problem is not None:
+        raise ConsentRefused(f"{keys.Opening(settings.name)} {problem}. Nothing was sent or charged; ask the parent")

@@ -1,0 +1,228 @@
+"""Compares a member's ledgers with its own decisions and uploads in the parent buckets.
+
+Private state that was restored from a backup is consistent in itself, but lacks the studies since then. What the
+comparison finds is recorded in private state, where an approver who cannot read the parent bucket sees it too.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+from fedbucket.client.consortium.bindings import BoundTable
+from fedbucket.client.context import Client
+from fedbucket.client.ledger.chain import Chain
+from fedbucket.client.ledger.entries import Snapshot
+from fedbucket.client.ledger.ledger import ENTRY, list_chains, read_chains
+from fedbucket.client.ledger.without_dp import record_without_dp
+from fedbucket.client.table_choice import find_table_name
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import Decision, Opening
+from fedbucket.protocol.documents import Document, find
+from fedbucket.protocol.errors import (
+    AlreadyExists,
+    InvalidDocument,
+    InvalidTensorFile,
+    LedgerError,
+    NotFound,
+    StoreError,
+)
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import Agreement, FederationName, FederationSettings, Membership, Sha256
+from fedbucket.protocol.settings.client import DEFAULT_TABLE
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.protocol.weights.file import open_weights
+
+
+class Uncharged(Document):
+    """`decisions/uncharged.json`: a part in a study that the ledger did not show.
+
+    Attributes:
+        settings_sha256: of the settings that the member signed; without its signed decision, of the published ones.
+        approved_rounds: how many rounds, from the first, it may have released.
+        uploaded_rounds: the rounds whose updates were in the parent bucket.
+    """
+
+    federation: FederationName
+    settings_sha256: Sha256
+    approved_rounds: int
+    uploaded_rounds: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class _Recorded:
+    """What all ledgers of a private state hold: the studies that they know from the start, and all charged rounds."""
+
+    studies: set[str]
+    rounds: set[tuple[str, int]]
+
+    def covers(self, study: str, uploaded: tuple[int, ...]) -> bool:
+        return study in self.studies and all((study, round_) in self.rounds for round_ in uploaded)
+
+
+def require_complete_ledger(client: Client, study: str, *, in_round: bool = False) -> None:
+    """Raise LedgerError if charges are missing. Only the bucket of this study's consortium must be reachable.
+
+    Args:
+        in_round: as for `compare_ledger`.
+    """
+    for membership in client.settings.consortium:
+        try:
+            compare_ledger(client, membership, in_round=in_round)
+        except (StoreError, OSError):
+            if membership.name == keys.consortium_of(study):
+                raise
+    if problem := describe_uncharged(list_uncharged(client)):
+        raise LedgerError(problem)
+
+
+def compare_ledger(client: Client, membership: Membership, *, in_round: bool = False) -> None:
+    """Record each study of a consortium whose charges are missing, and copy its settings. Reads the parent bucket.
+
+    Args:
+        in_round: skip the studies that this process knows to be charged or free. A round lists the ledgers before its
+            charge, and repeats this comparison if they have lost an entry.
+    """
+    parent = client.open_parent(Agreement(federation=membership.name, task="", parent=membership.parent))
+    uploads = _list_uploads(parent, membership.name, client.settings.id)
+    if in_round:
+        uploads = _drop_known_studies(client, uploads)
+        if not uploads:
+            return
+    recorded = _read_ledgers(client)  # after the listing, so that a concurrent upload's charge is seen
+    for study, uploaded in uploads.items():
+        if recorded.covers(study, uploaded) or exists(client.state, str(keys.Uncharged(study))):
+            continue
+        decision = None if uploaded else _read_own_decision(client, parent, study)
+        if decision is not None and decision.answer != "ready":  # it cost nothing, and may be too new to be read
+            client.entries.free_studies[study] = uploaded
+            continue
+        has_copy = exists(client.state, str(keys.Settings(study)))
+        settings = read_settings(client.state if has_copy else parent, study)
+        if uploaded and settings.guarantee is None and settings.name == study:
+            record_without_dp(client.state, _find_ledger(client, settings), settings)  # a backup may lack that, too
+        uncharged = _examine(client, parent, settings, study, uploaded)
+        if uncharged is None and settings.guarantee is None:
+            client.entries.free_studies[study] = uploaded
+        if uncharged is None or recorded.covers(study, uncharged.uploaded_rounds):
+            continue
+        if not has_copy:
+            with suppress(AlreadyExists):
+                client.state.create(str(keys.Settings(study)), parent.read(str(keys.Settings(study))))
+        with suppress(AlreadyExists):
+            client.state.create(str(keys.Uncharged(study)), uncharged.to_bytes())
+
+
+def list_uncharged(client: Client) -> list[Uncharged]:
+    """Return the recorded studies whose charges are still missing. Reads only private state."""
+    records = list(_read_records(client))
+    if not records:
+        return []
+    recorded = _read_ledgers(client)
+    return [each for each in records if not recorded.covers(each.federation, each.uploaded_rounds)]
+
+
+def describe_uncharged(studies: list[Uncharged]) -> str | None:
+    """Return the problem and its remedy; None without such studies."""
+    if not studies:
+        return None
+    return (
+        f"the privacy ledger lacks the charges of {', '.join(each.federation for each in studies)}, in which the "
+        "parent bucket shows this member's part: private state was probably restored from an older backup. Nothing "
+        "is approved or released until `fedbucket privacy restore client.toml` has charged them"
+    )
+
+
+def _find_ledger(client: Client, settings: FederationSettings) -> str:
+    """Return the ledger that notes a study without privacy: that of its first release, if private state has it."""
+    released = find(client.state, str(keys.ReleasedTable(settings.name)), BoundTable)
+    if released is not None:
+        return released.ledger
+    return client.settings.with_table(find_table_name(client.settings, settings) or DEFAULT_TABLE).dataset
+
+
+def _list_uploads(parent: Store, consortium: str, client: str) -> dict[str, tuple[int, ...]]:
+    """Return the rounds with an update, for each study in which the client has a decision or an update."""
+    rounds: defaultdict[str, list[int]] = defaultdict(list)
+    for info in parent.list(keys.member_uploads(consortium, client)):
+        key = keys.parse(info.key)
+        if isinstance(key, keys.Decision):
+            rounds.setdefault(key.federation, [])
+        elif isinstance(key, keys.Answer) and not key.withdrawn:
+            rounds[key.federation].append(key.round)
+    return {study: tuple(uploaded) for study, uploaded in rounds.items() if keys.consortium_of(study)}
+
+
+def _drop_known_studies(client: Client, uploads: dict[str, tuple[int, ...]]) -> dict[str, tuple[int, ...]]:
+    """Return the uploads without the studies that are free, or that the ledgers covered when they were last seen."""
+    try:
+        recorded = _summarise_chains(list_chains(client.state, Snapshot(client.entries)))
+    except LedgerError:  # the ledger may have been repaired since
+        return uploads
+    remaining = {}
+    for study, uploaded in uploads.items():
+        is_free = client.entries.free_studies.get(study) == uploaded
+        if not is_free and not recorded.covers(study, uploaded):
+            remaining[study] = uploaded
+    return remaining
+
+
+def _read_ledgers(client: Client) -> _Recorded:
+    return _summarise_chains(read_chains(client.state, client.entries))
+
+
+def _summarise_chains(chains: list[Chain]) -> _Recorded:
+    rounds = {(charge.federation, charge.round) for chain in chains for charge in chain.charges.values()}
+    reserved = {study for chain in chains for study in chain.ever_reserved}
+    return _Recorded(reserved | {study for study, round_ in rounds if round_ == 0}, rounds)
+
+
+def _read_records(client: Client) -> Iterator[Uncharged]:
+    for membership in client.settings.consortium:
+        for info in client.state.list(keys.kept_decisions(membership.name)):
+            if isinstance(keys.parse(info.key), keys.Uncharged):
+                yield Uncharged.from_bytes(client.state.read(info.key), info.key)
+
+
+def _examine(
+    client: Client, parent: Store, settings: FederationSettings, study: str, uploaded: tuple[int, ...]
+) -> Uncharged | None:
+    """Return the record of a study that no ledger covers; None if it cannot have cost anything."""
+    decision = _read_own_decision(client, parent, study)
+    digest = decision.settings_sha256 if decision else settings.sha256
+    if settings.guarantee is None and digest == settings.sha256:
+        return None
+    answers = (keys.Answer(study, client.settings.id, round_) for round_ in uploaded if round_ < settings.total_rounds)
+    uploaded = tuple(answer.round for answer in answers if _names_a_charge(parent, answer))
+    if not uploaded:  # updates may have been pruned
+        if decision is None or decision.answer != "ready":
+            return None
+        opening = find(parent, str(keys.Opening(study)), Opening)
+        if opening is None or client.settings.id not in opening.ready:
+            return None
+    approved = decision.rounds if decision and decision.rounds else settings.total_rounds
+    rounds = max(approved, max(uploaded, default=0) + 1)
+    return Uncharged(federation=study, settings_sha256=digest, approved_rounds=rounds, uploaded_rounds=uploaded)
+
+
+def _names_a_charge(parent: Store, answer: keys.Answer) -> bool:
+    """Return whether an upload is a release. What another tool has uploaded for the client names no ledger entry."""
+    try:
+        return ENTRY in open_weights(parent, str(answer)).layout.metadata
+    except (InvalidTensorFile, NotFound):
+        return False
+
+
+def _read_own_decision(client: Client, parent: Store, study: str) -> Decision | None:
+    """Return the client's decision in the parent bucket; None unless it has the client's own signature."""
+    from fedbucket.client.consortium.private_keys import read_signing_key  # both need the extra "secure"
+    from fedbucket.protocol.consortium.signatures import is_signed, verifying_key
+
+    try:
+        decision = find(parent, str(keys.Decision(study, client.settings.id)), Decision)
+    except InvalidDocument:
+        return None
+    public = verifying_key(read_signing_key(client.state, keys.consortium_of(study) or ""))
+    if decision is None or decision.federation != study:
+        return None
+    return decision if is_signed(public, decision.signed_text, decision.signature) else None

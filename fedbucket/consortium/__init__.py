@@ -1,1 +1,0 @@
-"""Consortiums: joining, membership, study proposals and their review."""

@@ -1,0 +1,44 @@
+"""Install libraries for the Python that Azure's functions run, so that a package needs no remote build."""
+
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import SettingsError
+
+AZURE_PIP_OPTIONS = (  # as in deploy/azure-libraries.sh
+    *("--no-compile", "--only-binary", ":all:", "--python-version", "3.13"),
+    *("--platform", "manylinux_2_28_x86_64", "--platform", "manylinux_2_17_x86_64"),
+    *("--platform", "manylinux2014_x86_64"),
+)
+_TORCH_INDEX = "https://download.pytorch.org/whl/cpu"
+
+
+def install_libraries(
+    cache: Path, pins: Path, announce: Callable[[str], None], imported: Sequence[Path] = (), has_torch: bool = False
+) -> Path:
+    """Return a folder with the libraries, which are installed unless `cache` has them; raises SettingsError.
+
+    Args:
+        pins: the functions' own requirements file.
+        imported: the requirements files of tasks.
+    """
+    files = [pins, *imported]
+    installed = cache / sha256(b"\0".join(file.read_bytes() for file in files))[:16]
+    if installed.exists():
+        return installed
+    announce("Installing the functions' libraries with pip, because Azure's remote build is limited to one minute.")
+    shutil.rmtree(cache, ignore_errors=True)
+    command = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *AZURE_PIP_OPTIONS]
+    if has_torch:
+        command += ["--extra-index-url", _TORCH_INDEX]
+    if not imported:
+        command.append("--no-deps")  # our list is complete, but a task's need not be
+    command += [f"--requirement={file}" for file in files]
+    command.append(f"--target={cache / 'partial'}")
+    if subprocess.run(command, check=False).returncode:
+        raise SettingsError("pip", ["failed: fix the error above and rerun, or pass a folder with --libraries"])
+    return (cache / "partial").rename(installed)

@@ -1,0 +1,122 @@
+"""The package of a member's functions, built from the tasks and requirements that its Terraform root keeps."""
+
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from fedbucket.deployment.cloud.azure_pip import AZURE_PIP_OPTIONS as AZURE_PIP_OPTIONS
+from fedbucket.deployment.cloud.azure_pip import install_libraries
+from fedbucket.deployment.cloud.packaging import choose_variant, describe_excess, package, read_tasks
+from fedbucket.deployment.cloud.requirements import list_requirements, pin_file, read_requirements, refuse_conflicts
+from fedbucket.deployment.cloud.terraform_root import Cloud
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.task_files import MAIN_MODULE, is_task
+from fedbucket.tables.blocks.scratch import staging_folder
+
+# In a root's requirements.txt, these lines mark a deployment with encoders, and install them in a job's image. The
+# pins are those of the package's own requirements, or of the image's constraints.
+_ENCODERS, _EARLIER_ENCODERS = "pillow>=10.3\ntransformers>=5,<6\n", "pillow>=10.1\ntransformers>=5,<6\n"
+
+
+@contextmanager
+def undoing_on_error(folder: Path) -> Iterator[None]:
+    """Restore a root's tasks and requirements if this context fails, so that a refused one blocks no later `join`."""
+    tasks, requirements = set(folder.glob("tasks/*")), folder / "requirements.txt"
+    content = requirements.read_bytes() if requirements.exists() else None
+    try:
+        yield
+    except BaseException:
+        for added in set(folder.glob("tasks/*")) - tasks:
+            if added.is_dir():
+                shutil.rmtree(added)
+            else:
+                added.unlink()
+        if content is None:
+            requirements.unlink(missing_ok=True)
+        else:
+            requirements.write_bytes(content)
+        raise
+
+
+def add_tasks(folder: Path, tasks: Sequence[Path], requirements: Path | None) -> None:
+    """Copy tasks into a root. Each name gets its digest, so a new version never replaces one that a study uses.
+
+    Args:
+        requirements: what the tasks import besides PyTorch, NumPy and SciPy; None keeps the root's file.
+    """
+    all_files = read_tasks(tasks)
+    if clashing := [files.path for files in all_files if MAIN_MODULE in files.others]:
+        raise SettingsError(str(clashing[0]), [f"imports {MAIN_MODULE}, the name that it gets in a root: rename that"])
+    (folder / "tasks").mkdir(parents=True, exist_ok=True)
+    for files in all_files:
+        name = f"{files.path.stem}_{files.sha256[:8]}"
+        if not files.others:
+            (folder / "tasks" / f"{name}.py").write_bytes(files.code)
+            continue
+        for file, content in {MAIN_MODULE: files.code, **files.others}.items():
+            (folder / "tasks" / name / file).parent.mkdir(parents=True, exist_ok=True)
+            (folder / "tasks" / name / file).write_bytes(content)
+    if requirements is not None:
+        had_encoders = has_encoders(folder)
+        (folder / "requirements.txt").write_bytes(read_requirements(requirements).encode())
+        if had_encoders:
+            add_encoder_requirements(folder)
+
+
+def has_encoders(folder: Path) -> bool:
+    """Return whether a root's deployment runs pretrained encoders."""
+    path = folder / "requirements.txt"
+    return path.exists() and any(lines in read_requirements(path) for lines in (_ENCODERS, _EARLIER_ENCODERS))
+
+
+def add_encoder_requirements(folder: Path) -> None:
+    """Add the libraries of pretrained encoders to a root's requirements, unless they are there."""
+    path = folder / "requirements.txt"
+    if not has_encoders(folder):
+        given = read_requirements(path) if path.exists() else ""
+        path.write_bytes(f"{given}\n{_ENCODERS}".encode())
+
+
+def build_package(
+    folder: Path, cloud: Cloud, libraries: Path | None, announce: Callable[[str], None], has_job: bool = False
+) -> None:
+    """Write the client's zip into a root's dist/. It has PyTorch if the root has a PyTorch task.
+
+    Args:
+        libraries: for Azure, a folder of installed libraries; None installs them with pip.
+        has_job: whether a job replaces the functions. Azure, where room is short, then gets no task and no PyTorch.
+
+    Raises:
+        TaskError: requirements conflict. The earlier zip stays.
+        SettingsError: the zip is too large for Azure. The earlier one stays.
+    """
+    tasks = sorted(filter(is_task, folder.glob("tasks/*")))
+    imported = path if (path := folder / "requirements.txt").exists() else None
+    declared = [*filter(None, [imported]), *list_requirements(tasks)]
+    variant = choose_variant(tasks, encoders=has_encoders(folder))
+    constraints = folder.with_name("constraints.txt")  # the Dockerfile's, in the checkout in which a job is built
+    refuse_conflicts(cloud, constraints if has_job and constraints.is_file() else pin_file(cloud, variant), declared)
+    if has_job and cloud == "azure":
+        tasks, imported, declared, variant = [], None, [], "tables"
+    if cloud == "azure":
+        imported = None
+        if libraries is None:
+            pins = pin_file(cloud, variant)
+            libraries = install_libraries(folder / "libraries", pins, announce, declared, has_torch=variant != "tables")
+    (folder / "dist").mkdir(parents=True, exist_ok=True)
+    with staging_folder(folder / "dist") as unchecked:
+        *_, client = package(
+            cloud,
+            unchecked,
+            tasks,
+            libraries,
+            imported,
+            tables=variant == "tables",
+            encoders=variant == "encoders",
+            is_idle=has_job,
+        )
+        excess = describe_excess(client) if cloud == "azure" else None
+        if excess is not None:
+            raise SettingsError(str(folder), [f"{excess}. Nothing was applied"])
+        client.replace(folder / "dist" / client.name)

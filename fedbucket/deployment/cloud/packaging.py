@@ -1,0 +1,191 @@
+"""`fedbucket package`: what a cloud is given to run, as a zip; the same bytes for the same source, whoever makes it."""
+
+from collections.abc import Iterator, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from zipfile import ZIP_DEFLATED, ZIP_STORED, ZipFile, ZipInfo
+
+from fedbucket.deployment.cloud.azure_libraries import PLACE, ROOM, libraries, strip_symbols
+from fedbucket.deployment.cloud.requirements import (
+    PIN_FILES,
+    Variant,
+    list_requirements,
+    pin_file,
+    read_requirements,
+    refuse_conflicts,
+)
+from fedbucket.learners.kinds import task_needs_torch
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.task_files import MAIN_MODULE, REQUIREMENTS, TaskFiles, is_task, read_task_files
+
+# The aliases are packed too, because users' tasks may import released paths.
+_SHARED_FILES = (
+    "__init__.py",
+    "_version.py",
+    "aliases.py",
+    "aliases.toml",
+    "extras.py",
+    "files.py",
+    "wording.py",
+    "deployment/__init__.py",
+)
+_PACKAGES = {
+    "parent": ("protocol", "tables", "learners", "aggregator", "deployment.runtime"),
+    "client": ("protocol", "tables", "learners", "client", "deployment.runtime"),
+}
+_LEFT_OUT = {
+    "parent": ("fedbucket/tables/sql/", "fedbucket/learners/neural/"),
+    "client": ("fedbucket/tables/sql/",),
+}
+_EPOCH = (1980, 1, 1, 0, 0, 0)  # the first date that a zip can tell
+_MODE = 0o644 << 16
+
+_Entry = tuple[str, Path | bytes]  # a name in the zip, and its file or content
+
+
+def package(
+    cloud: str,
+    out: Path,
+    tasks: Sequence[Path],
+    brought: Path | None = None,
+    imported: Path | None = None,
+    tables: bool = False,
+    encoders: bool = False,
+    is_idle: bool = False,
+    parent_libraries: Path | None = None,
+) -> list[Path]:
+    """Write the functions of `cloud`, gcp or azure, into the folder `out`, and return the zips.
+
+    Args:
+        tasks: the client's task files and folders, which lie beside its function; without any, only the parent's zip
+            is made.
+        brought: a folder of libraries that the client's zip brings along, for Azure.
+        imported: a requirements file of what the tasks import, for Google Cloud, which installs it.
+        tables: make a client's zip without PyTorch, which serves only the table models that are fitted from sums.
+        encoders: make a client's zip that also runs pretrained encoders.
+        is_idle: a job replaces the functions, so the zip needs none of the libraries that only train.
+        parent_libraries: a folder of libraries for the parent's zip, for Azure.
+
+    Raises:
+        SettingsError: a task is no Python module, two files of the client's zip would have one name, or there are no
+            such libraries. Nothing is written then.
+        TaskError: the tasks' requirements conflict with ours, or with each other. Nothing is written then.
+    """
+    parent: list[_Entry] = list(_files(cloud, "parent"))
+    if parent_libraries is not None:
+        parent += libraries(parent_libraries, needs_torch=False)
+    zips = {out / f"{cloud}-parent.zip": parent}
+    read_tasks(tasks)
+    variant = choose_variant(tasks, tables=tables, encoders=encoders)
+    declared = [*filter(None, [imported]), *list_requirements(tasks)]
+    refuse_conflicts(cloud, pin_file(cloud, variant), declared)
+    added = declared if cloud == "gcp" else filter(None, [imported])
+    more = {out / f"{cloud}-client.zip": "".join(f"\n{read_requirements(file)}" for file in added).encode()}
+    if encoders and brought and not all((brought / name).is_dir() for name in ("transformers", "PIL")):
+        advice = "fill it with deploy/azure-libraries.sh --encoders"
+        raise SettingsError(str(brought), [f"lacks transformers or pillow, which encoders need: {advice}"])
+    if tasks or tables or encoders:
+        client: list[_Entry] = [*_files(cloud, "client", PIN_FILES[variant]), *_task_entries(tasks)]
+        if brought:
+            client += libraries(brought, needs_torch=variant != "tables", is_idle=is_idle)
+        zips[out / f"{cloud}-client.zip"] = client
+    for path, files in zips.items():
+        _refuse_twice(path, [name for name, _ in files])
+    out.mkdir(parents=True, exist_ok=True)
+    for path, files in zips.items():
+        _write(path, files, more.get(path, b""))
+    return list(zips)
+
+
+def needs_torch(tasks: Sequence[Path]) -> bool:
+    """Return whether a client's package with these tasks needs PyTorch: NumPy tasks do not."""
+    return any(map(task_needs_torch, tasks))
+
+
+def choose_variant(tasks: Sequence[Path], *, tables: bool = False, encoders: bool = False) -> Variant:
+    """Return which of the pinned requirements a client's package gets. Arguments as for `package`."""
+    if encoders:
+        return "encoders"
+    return "torch" if not tables and needs_torch(tasks) else "tables"
+
+
+def unpacked(path: Path) -> tuple[int, bool]:
+    """Return how many bytes a package has when it is unpacked, and whether it brings libraries along."""
+    with ZipFile(path) as zip_:
+        files = zip_.infolist()
+    return sum(file.file_size for file in files), any(file.filename.startswith(PLACE) for file in files)
+
+
+def describe_excess(path: Path) -> str | None:
+    """Return why a client's package does not fit into an instance of Azure's functions; None if it fits."""
+    size = unpacked(path)[0]
+    if size <= ROOM:
+        return None
+    with ZipFile(path) as zip_:
+        has_cuda = any("libtorch_cuda" in name for name in zip_.namelist())
+    remedy = "Install PyTorch's build for CPUs: this one has CUDA. Or train" if has_cuda else "Train"
+    return (
+        f"{path.name} has {size / 1e6:.0f} MB when it is unpacked, and Azure's functions have room for "
+        f"{ROOM / 1e6:.0f} MB. {remedy} in a container job instead (`fedbucket join --job IMAGE`), or on a machine of "
+        "your own"
+    )
+
+
+def read_tasks(tasks: Sequence[Path]) -> list[TaskFiles]:
+    """Return the files of each task; raises SettingsError for a path that is none."""
+    if others := [task for task in tasks if not is_task(task)]:
+        expected = f"expected a task, which is a Python module: NAME.py, or a folder with {MAIN_MODULE}"
+        raise SettingsError(str(others[0]), [expected])
+    return [read_task_files(task) for task in tasks]
+
+
+def _task_entries(tasks: Sequence[Path]) -> list[tuple[str, bytes]]:
+    """Return (name in the zip, content) of all files of the tasks. A module that several import is there once."""
+    mains, others = [], set()
+    for task, files in zip(tasks, read_tasks(tasks), strict=True):
+        folder = f"{task.resolve().name}/" if task.is_dir() else ""
+        if folder == "fedbucket/":
+            raise SettingsError(str(task), ["the package has its own folder of this name: rename the task's"])
+        mains.append((folder + files.path.name, files.code))
+        others |= {(folder + name, content) for name, content in files.others.items()}
+    return mains + sorted(others - set(mains))
+
+
+def _refuse_twice(path: Path, names: list[str]) -> None:
+    if twice := sorted({name for name in names if names.count(name) > 1}):
+        raise SettingsError(str(path), [f"{name}: more than one file of this name" for name in twice])
+
+
+def _files(cloud: str, side: str, requirements: str = REQUIREMENTS) -> Iterator[tuple[str, Path]]:
+    """Yield (name in the zip, file): the function's own folder, and the source of the packages below it."""
+    for function in sorted(_folder(f"{cloud}_function.{side}").iterdir()):
+        if function.name == requirements:
+            yield REQUIREMENTS, function
+        elif function.is_file() and function.name not in {"__init__.py", *PIN_FILES.values()}:
+            yield function.name, function
+    for name in _SHARED_FILES:
+        yield f"fedbucket/{name}", Path(__file__).parents[2] / name
+    for name in _PACKAGES[side]:
+        folder = _folder(name)
+        for source in sorted(folder.rglob("*.py")):
+            packed = Path("fedbucket", *name.split("."), source.relative_to(folder)).as_posix()
+            if not packed.startswith(_LEFT_OUT[side]):
+                yield packed, source
+
+
+def _folder(name: str) -> Path:
+    """Return where a package of ours lies: below this one where it is installed, elsewhere in a checkout."""
+    found = find_spec(f"fedbucket.{name}")
+    assert found is not None
+    return Path(next(iter(found.submodule_search_locations or ())))
+
+
+def _write(path: Path, files: list[_Entry], imported: bytes) -> None:
+    with ZipFile(path, "w") as zip_:
+        for name, file in sorted(files, key=lambda entry: entry[0]):
+            info = ZipInfo(name, _EPOCH)
+            info.external_attr = _MODE
+            content = file if isinstance(file, bytes) else strip_symbols(name, file.read_bytes())
+            content += imported if name == REQUIREMENTS else b""
+            # Ours are not compressed: zlib's output is not the same everywhere.
+            zip_.writestr(info, content, ZIP_DEFLATED if name.startswith(PLACE) else ZIP_STORED)

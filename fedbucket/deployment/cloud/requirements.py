@@ -1,0 +1,171 @@
+"""The pinned requirements of a client's functions, and the conflicts of a task's own requirements with them.
+
+Only what the files state is compared. A conflict among the libraries that they require in turn needs a package index,
+and is left to pip.
+"""
+
+import codecs
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from importlib.resources import files
+from itertools import combinations
+from pathlib import Path
+from typing import Literal
+
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
+from packaging.version import InvalidVersion, Version
+
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.task_files import REQUIREMENTS
+
+Variant = Literal["tables", "torch", "encoders"]
+"""What a client's package can run: models without PyTorch, also PyTorch tasks, or also pretrained encoders."""
+
+PIN_FILES = {"tables": "requirements-tables.txt", "torch": REQUIREMENTS, "encoders": "requirements-encoders.txt"}
+PYTHONS = {"gcp": "3.12", "azure": "3.13"}  # as in infra/modules/functions-*
+
+_COMMENT = re.compile(r"(^|\s)#.*")
+_OTHER_FILE = re.compile(r"(-r|-c|--requirement|--constraint)|(-e\s*|--editable[\s=]+)?(\.|/|~|file:)")
+_ADVICE = (
+    "Remove or relax these lines. A study's digest covers its task's requirements.txt, so ask the parent for a "
+    "corrected task, or run the client on a machine of your own"
+)
+
+
+@dataclass(frozen=True)
+class _Line:
+    """A requirement, and the file that states it; None for fedbucket's own pins."""
+
+    requirement: Requirement
+    path: Path | None
+
+
+def pin_file(cloud: str, variant: Variant) -> Path:
+    """Return the file with the pinned requirements of a client's functions."""
+    return Path(str(files(f"fedbucket.{cloud}_function.client") / PIN_FILES[variant]))
+
+
+def parent_pin_file(cloud: str) -> Path:
+    """Return the file with the pinned requirements of the parent's functions."""
+    return Path(str(files(f"fedbucket.{cloud}_function.parent") / REQUIREMENTS))
+
+
+def list_requirements(tasks: Sequence[Path]) -> list[Path]:
+    """Return the requirements files that task folders declare."""
+    return [task / REQUIREMENTS for task in tasks if (task / REQUIREMENTS).is_file()]
+
+
+def read_requirements(path: Path) -> str:
+    """Return the text of a requirements file. PowerShell's `pip freeze >` writes UTF-16."""
+    content = path.read_bytes()
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
+
+
+def find_conflicts(cloud: str, pins: Path, declared: Sequence[Path]) -> list[str]:
+    """Return why pip could not install the `declared` files together with `pins` in a cloud, one line per reason.
+
+    Example:
+        `find_conflicts("gcp", pin_file("gcp", "torch"), [Path("project/requirements.txt")])` returns
+        `["project/requirements.txt requires numpy<2, but fedbucket pins numpy==2.4.6"]`.
+    """
+    problems = []
+    by_name: defaultdict[str, list[_Line]] = defaultdict(list)
+    for path in (pins, *declared):
+        for text in _list_lines(path):
+            try:
+                requirement = _parse_line(text)
+            except ValueError as error:
+                problems.append(f"{path}: {text!r} {error}")
+                continue
+            if requirement is not None and _applies(requirement, cloud):
+                by_name[canonicalize_name(requirement.name)].append(_Line(requirement, None if path is pins else path))
+    for lines in by_name.values():
+        problems += [_describe(*pair) for pair in combinations(lines, 2) if not _are_compatible(*pair)]
+    return problems
+
+
+def refuse_conflicts(cloud: str, pins: Path, declared: Sequence[Path]) -> None:
+    """Raise TaskError if `find_conflicts` finds any."""
+    conflicts = find_conflicts(cloud, pins, declared)
+    if conflicts:
+        raise TaskError("\n  ".join(["The cloud's build would fail, so nothing was packaged:", *conflicts, _ADVICE]))
+
+
+def find_task_conflicts(task: Path, variant: Variant) -> list[str]:
+    """Return the conflicts that a task would have in the functions of either cloud."""
+    by_cloud = (find_conflicts(cloud, pin_file(cloud, variant), list_requirements([task])) for cloud in PYTHONS)
+    return list(dict.fromkeys(conflict for conflicts in by_cloud for conflict in conflicts))
+
+
+def _list_lines(path: Path) -> Iterator[str]:
+    for line in re.sub(r"\\\r?\n", " ", read_requirements(path)).splitlines():
+        text = _COMMENT.sub("", line).strip()
+        if text:
+            yield text
+
+
+def _parse_line(text: str) -> Requirement | None:
+    """Return a line's requirement; None for an option or a URL. Raises ValueError if the line cannot be installed."""
+    if _OTHER_FILE.match(text):
+        raise ValueError("names a local file or folder, which is not part of the package")
+    if "--hash" in text:
+        raise ValueError("has a hash, so pip would require one of every other library")
+    if text.startswith("-") or re.match(r"[\w+]+://", text):
+        return None
+    try:
+        requirement = Requirement(text.partition(" --")[0])
+    except InvalidRequirement:
+        raise ValueError("is no valid requirement") from None
+    if requirement.url is not None and requirement.url.startswith("file:"):  # as `pip freeze` writes under conda
+        raise ValueError("names a local file or folder, which is not part of the package")
+    return requirement
+
+
+def _applies(requirement: Requirement, cloud: str) -> bool:
+    """Return whether a requirement's marker holds where a cloud's functions run."""
+    environment = {
+        "extra": "",
+        "implementation_name": "cpython",
+        "os_name": "posix",
+        "platform_machine": "x86_64",
+        "platform_python_implementation": "CPython",
+        "platform_system": "Linux",
+        "python_full_version": f"{PYTHONS[cloud]}.0",
+        "python_version": PYTHONS[cloud],
+        "sys_platform": "linux",
+    }
+    return requirement.marker is None or requirement.marker.evaluate(environment)
+
+
+def _are_compatible(first: _Line, second: _Line) -> bool:
+    """Return whether some version satisfies both lines. A URL has no known version, so it cannot match a pin."""
+    if first.path is None and second.requirement.url is not None:
+        return False
+    both = first.requirement.specifier & second.requirement.specifier
+    return any(both.contains(version, prereleases=True) for version in _list_candidates(both))
+
+
+def _list_candidates(specifiers: SpecifierSet) -> Iterator[Version]:
+    """Yield the lowest version, each bound, and a version just above each: any range that is not empty holds one."""
+    yield Version("0")
+    for specifier in specifiers:
+        try:
+            bound = Version(specifier.version.removesuffix(".*"))
+        except InvalidVersion:
+            continue
+        yield bound
+        yield Version(f"{bound.base_version}.0.0.0.1")
+
+
+def _describe(first: _Line, second: _Line) -> str:
+    other = "fedbucket pins" if first.path is None else f"{first.path} requires"
+    return f"{second.path} requires {_show(second.requirement)}, but {other} {_show(first.requirement)}"
+
+
+def _show(requirement: Requirement) -> str:
+    return str(requirement).partition(";")[0].strip()

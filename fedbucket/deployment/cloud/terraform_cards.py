@@ -1,0 +1,107 @@
+"""The Terraform cards inside invitations and members' cards. Another party wrote them, and they decide IAM grants."""
+
+from typing import Annotated, Any, Self
+
+from pydantic import Field, model_validator
+
+from fedbucket.protocol.consortium.invitations import Card, Invitation
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import Identifier, validate
+
+Uuid = Annotated[str, Field(pattern=r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$")]
+Bucket = Annotated[str, Field(pattern=r"^(gs://[a-z0-9._-]+|az://[a-z0-9]+/[a-z0-9-]+)$")]
+
+
+class GoogleIdentity(Document):
+    """The service account of a party's functions."""
+
+    service_account: Annotated[str, Field(pattern=r"^[a-z0-9-]+@[a-z0-9.-]+\.iam\.gserviceaccount\.com$")]
+    unique_id: Annotated[str, Field(pattern=r"^[0-9]+$")]
+
+
+class AzureIdentity(Document):
+    """The managed identity of a party's functions. For a parent in another tenant, `audience` is its application."""
+
+    tenant: Uuid
+    principal: Uuid
+    audience: Annotated[str, Field(pattern=r"^api://[A-Za-z0-9/-]+$")] | None = None
+
+
+class Trust(Document):
+    """How an identity of the other cloud gets into a bucket: `tenant` and `client` in Azure, `provider` in GCP."""
+
+    tenant: Uuid | None = None
+    client: Uuid | None = None
+    provider: Annotated[str, Field(pattern=r"^//iam\.googleapis\.com/[A-Za-z0-9/-]+$")] | None = None
+
+
+class Inbox(Trust):
+    """A client's bucket for tickets."""
+
+    bucket: Bucket
+
+
+class _PartyCard(Document):
+    gcp: GoogleIdentity | None = None
+    azure: AzureIdentity | None = None
+    client: Identifier | None = None
+
+    @model_validator(mode="after")
+    def _check_one_cloud(self) -> Self:
+        if (self.gcp is None) == (self.azure is None):
+            raise ValueError("expected an identity in either gcp or azure")
+        return self
+
+
+class ParentCard(_PartyCard):
+    """The parent's card. In a reply, `client` is the recipient, and `access` its way in from the other cloud."""
+
+    bucket: Bucket
+    access: Trust | None = None
+
+
+class ClientCard(_PartyCard):
+    """The card of `client`."""
+
+    inbox: Inbox | None = None
+
+
+def check_parent_card(invitation: Invitation, client: str, known: dict[str, Any] | None) -> dict[str, Any]:
+    """Return the Terraform card of an invitation or reply; raises SettingsError if `client` cannot use it.
+
+    Args:
+        known: the card that the client has. It is kept if it is a reply to the same invitation.
+    """
+    source = f"the invitation to {invitation.consortium}"
+    if invitation.cloud is None:
+        problem = (
+            "has no Terraform card, so cloud functions cannot join: ask the parent for one from `fedbucket invite "
+            "--cloud` or `--cloud-card`, or join without --cloud"
+        )
+        raise SettingsError(source, [problem])
+    card = validate(ParentCard, invitation.cloud, source)
+    if card.bucket != invitation.parent:
+        raise SettingsError(source, [f"cloud.bucket: expected {invitation.parent}, got {card.bucket}"])
+    if card.client not in (None, client):
+        raise SettingsError(source, [f"is the reply to {card.client}: ask the parent for the one to {client}"])
+    content = card.model_dump(mode="json")
+    return known if known and content == known | {"access": None, "client": None} else content
+
+
+def check_client_card(card: Card) -> dict[str, Any]:
+    """Return the Terraform card in a member's card; raises SettingsError if it is invalid or contradicts the rest."""
+    member, source = card.member, f"the card of {card.member.id}"
+    cloud = validate(ClientCard, card.cloud or {}, source)
+    if cloud.client not in (None, member.id):
+        raise SettingsError(source, [f"cloud.client: expected {member.id}, got {cloud.client}"])
+    if (inbox := cloud.inbox.bucket if cloud.inbox else None) != member.inbox:
+        raise SettingsError(source, [f"cloud.inbox: expected {member.inbox or 'none'}, got {inbox or 'none'}"])
+    return cloud.model_dump(mode="json")
+
+
+def describe_identity(card: dict[str, Any]) -> str:
+    """Return the identity on a checked card, as a person would compare it."""
+    if card["gcp"]:
+        return f"service account {card['gcp']['service_account']}"
+    return f"managed identity {card['azure']['principal']} of tenant {card['azure']['tenant']}"

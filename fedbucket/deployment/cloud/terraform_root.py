@@ -1,0 +1,203 @@
+"""One party's Terraform root: a folder that fedbucket writes and keeps up to date, and that Terraform applies.
+
+    cloud/main.tf, modules/             copies of infra/, replaced on every update
+    cloud/fedbucket.auto.tfvars.json    the variables
+    cloud/cards/                        the other parties' Terraform cards
+    cloud/dist/                         the functions' package
+    cloud/fedbucket.json                the `Record`
+
+Other files, such as a backend.tf or an override.tf, are the user's and are never touched.
+"""
+
+import json
+import re
+import shlex
+import shutil
+import subprocess
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from fedbucket.deployment.cloud.prerequisites import require_azure_cli
+from fedbucket.files import replacing
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import Count
+from fedbucket.protocol.settings.fields import ConsortiumName
+
+Cloud = Literal["gcp", "azure"]
+Side = Literal["parent", "client"]
+
+FOLDER = "cloud"
+_INFRA = Path(__file__).with_name("terraform")  # symbolic links in a checkout, copies in a wheel
+_RECORD, _VARIABLES = "fedbucket.json", "fedbucket.auto.tfvars.json"
+_BACKEND = re.compile(r'\bbackend\s+"|\bcloud\s*\{')
+_STORAGE = ("google_storage_bucket", "azurerm_storage_account")
+_HEADING = "# Written by fedbucket, which replaces this file. Put your own changes into override.tf.\n"
+
+
+class Record(Document):
+    """What a root was written for.
+
+    Attributes:
+        examples: the number that a client declares on its card.
+        bucket: the parent bucket of a parent's root, once it is applied.
+    """
+
+    cloud: Cloud
+    side: Side
+    consortium: ConsortiumName
+    examples: Count | None = None
+    bucket: str | None = None
+
+
+@dataclass(frozen=True)
+class Root:
+    """The folder of a Terraform root, which need not exist."""
+
+    folder: Path
+
+    def read_record(self, side: Side) -> Record | None:
+        """Return what the root was written for; None if fedbucket has not written one for that side."""
+        path = self.folder / _RECORD
+        record = Record.from_bytes(path.read_bytes(), str(path)) if path.exists() else None
+        return record if record and record.side == side else None
+
+    def is_in_azure(self) -> bool:
+        """Return whether the root was written for Azure."""
+        record = self.read_record("parent") or self.read_record("client")
+        return record is not None and record.cloud == "azure"
+
+    def check_fits(self, record: Record) -> None:
+        """Raise SettingsError if the folder holds anything but a root for the same cloud, side and consortium."""
+        existing = self.read_record(record.side)
+        others = {path.name for path in self.folder.glob("*.tf*")} - {"backend.tf", "override.tf"}
+        if existing is None and (others or (self.folder / _RECORD).exists()):
+            raise SettingsError(str(self.folder), ["holds another Terraform configuration: work in an empty folder"])
+        if existing is not None and (existing.cloud, existing.consortium) != (record.cloud, record.consortium):
+            problem = (
+                f"is the deployment for {existing.consortium} in {existing.cloud}, not for {record.consortium} in "
+                f"{record.cloud}. A generated root serves one consortium; for several, call the Terraform modules "
+                "yourself. Nothing was changed"
+            )
+            raise SettingsError(str(self.folder), [problem])
+
+    def read_variables(self) -> dict[str, Any]:
+        """Return the variables that were written; empty for a new root."""
+        return _read_json(self.folder / _VARIABLES) or {}
+
+    def write(self, record: Record, variables: Mapping[str, Any]) -> None:
+        """Write the configuration with this version's modules, and the variables."""
+        example = _INFRA / "examples" / f"{record.side}-{record.cloud}" / "main.tf"
+        if not example.is_file():
+            problem = "lacks the Terraform modules: install fedbucket from a wheel, or a checkout with symbolic links"
+            raise SettingsError(str(_INFRA), [problem])
+        self.write_record(record)  # first: it marks the folder as ours
+        shutil.rmtree(self.folder / "modules", ignore_errors=True)
+        for source in [*_INFRA.glob("modules/*/*.tf"), *_INFRA.glob("modules/*/*.sh")]:
+            _write_text(self.folder / source.relative_to(_INFRA), source.read_text(encoding="utf-8"))
+        body = example.read_text(encoding="utf-8").partition("\n")[2].replace('"../../modules/', '"./modules/')
+        _write_text(self.folder / "main.tf", _HEADING + body)
+        _write_json(self.folder / _VARIABLES, variables)
+
+    def write_record(self, record: Record) -> None:
+        """Record what the root is for."""
+        _write_text(self.folder / _RECORD, record.to_bytes().decode())
+
+    def read_card(self, name: str) -> dict[str, Any] | None:
+        """Return another party's Terraform card; None if the root has none of that name."""
+        return _read_json(self._card_path(name))
+
+    def write_card(self, name: str, card: Mapping[str, Any]) -> None:
+        """Add or replace another party's Terraform card. The next apply grants its permissions."""
+        _write_json(self._card_path(name), card)
+
+    def delete_card(self, name: str) -> None:
+        """Delete another party's Terraform card, if there is one. The next apply revokes its permissions."""
+        self._card_path(name).unlink(missing_ok=True)
+
+    def list_commands(self) -> list[str]:
+        """Return the commands that apply the root, for a person to type."""
+        return [shlex.join(self._command(step)) for step in ("init", "apply")]
+
+    def apply(self, *, auto_approve: bool) -> None:
+        """Run `terraform init` and `apply` in the terminal; raises SettingsError if either fails or is cancelled."""
+        if self.is_in_azure():
+            require_azure_cli()
+        self._run("init")
+        self._run("apply", *(["-auto-approve"] if auto_approve else []))
+
+    def read_outputs(self, *names: str) -> list[Any]:
+        """Return these outputs of the last apply; raises SettingsError if one is missing."""
+        outputs = self._read_all_outputs()
+        if not outputs.keys() >= set(names):
+            raise self.not_applied()
+        return [outputs[name]["value"] for name in names]
+
+    def keep_operators(self) -> None:
+        """Add the operators of the last apply to the variables, so that somebody else's apply keeps their access."""
+        if "operators" in (variables := self.read_variables()):
+            applied = self._read_all_outputs().get("operators", {}).get("value", ())
+            operators = sorted({*(variables["operators"] or ()), *applied})
+            if set(applied) - set(variables["operators"] or ()):
+                _write_json(self.folder / _VARIABLES, variables | {"operators": operators, "applier_is_operator": True})
+
+    def may_hold_storage(self) -> bool:
+        """Return False if Terraform's state certainly has no bucket or storage account."""
+        has_backend = any(_BACKEND.search(path.read_text(encoding="utf-8")) for path in self.folder.glob("*.tf"))
+        state = _read_json(self.folder / "terraform.tfstate") or {}
+        try:
+            if self._read_all_outputs():
+                return True
+            if has_backend:
+                state = json.loads(self._run("state", "pull", capture=True) or "{}")
+        except SettingsError:  # Terraform is not installed, or the backend is not initialised
+            if has_backend:
+                return True
+        return any(each["mode"] == "managed" and each["type"] in _STORAGE for each in state.get("resources", ()))
+
+    def not_applied(self) -> SettingsError:
+        """Return the error for outputs that are missing or out of date."""
+        return SettingsError(str(self.folder), [f"is not applied yet: run `{' && '.join(self.list_commands())}`"])
+
+    def _read_all_outputs(self) -> dict[str, Any]:
+        return dict(json.loads(self._run("output", "-json", capture=True)))
+
+    def _card_path(self, name: str) -> Path:
+        return self.folder / "cards" / f"{name}.json"
+
+    def _command(self, *arguments: str) -> list[str]:
+        return ["terraform", f"-chdir={self.folder}", *arguments]
+
+    def _run(self, *arguments: str, capture: bool = False) -> str:
+        command = self._command(*arguments)
+        try:
+            done = subprocess.run(command, stdout=subprocess.PIPE if capture else None, text=True, check=False)
+        except FileNotFoundError:
+            raise SettingsError("terraform", ["is not installed: install version 1.11 or later, and rerun"]) from None
+        if done.returncode:
+            raise SettingsError(shlex.join(command), ["failed or was cancelled: fix the error above, and rerun"])
+        return done.stdout or ""
+
+
+def _read_json(path: Path) -> dict[str, Any] | None:
+    try:
+        content = json.loads(path.read_bytes())
+    except FileNotFoundError:
+        return None
+    except ValueError as error:
+        raise SettingsError(str(path), [f"expected JSON: {error}"]) from error
+    if not isinstance(content, dict):
+        raise SettingsError(str(path), ["expected a JSON object"])
+    return content
+
+
+def _write_json(path: Path, content: Mapping[str, Any]) -> None:
+    _write_text(path, json.dumps(content, indent=2, sort_keys=True) + "\n")
+
+
+def _write_text(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with replacing(path) as file:
+        file.write_bytes(text.encode())

@@ -1,0 +1,166 @@
+"""The variables of a generated Terraform root, from a command's options and the values that it already has."""
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from fedbucket.deployment.cloud.prerequisites import require_scheduler, warn_of_timer_region
+from fedbucket.deployment.cloud.terraform_root import Record
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import ClientSettings
+from fedbucket.protocol.stores.urls import in_bucket
+
+_UUID = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+_EMAIL = r"[^@ :]+@[^@ ]+"
+_GOOGLE_REGION = (r"[a-z]+-[a-z]+[0-9]+", "a region, such as europe-west1")
+_FIXED = {  # by cloud: (variable, option, pattern, example)
+    "gcp": (
+        ("project_id", "--project", r"[a-z][a-z0-9-]{4,28}[a-z0-9]", "a project's id, such as hospital-a-fl"),
+        ("region", "--region", *_GOOGLE_REGION),
+    ),
+    "azure": (
+        ("subscription_id", "--subscription", _UUID, "a subscription's id, as `az account show` prints it"),
+        ("location", "--region", r"[a-z][a-z0-9]+", "a region, such as swedencentral"),
+    ),
+}
+_APPROVER = {
+    "gcp": (rf"(user|group):{_EMAIL}", "user:EMAIL or group:EMAIL"),
+    "azure": (_UUID, "the object id of a user or group"),
+}
+_IMAGE = r"[a-z0-9-]+(\.[a-z0-9-]+)+/[\w./:@-]+"
+_REGISTRY = rf"(?i)/subscriptions/{_UUID}/resourceGroups/[^/]+/providers/Microsoft\.ContainerRegistry/registries/\w+"
+_DATA = {"gcp": ("gs://", "data_bucket"), "azure": ("az://", "data_container")}
+_STEM = 12  # characters of an Azure name, which may have 20, before its random end
+
+
+@dataclass(frozen=True)
+class Placement:
+    """Where a party deploys, and who is involved. None or empty keeps what the root has."""
+
+    account: str | None = None
+    region: str | None = None
+    alert_emails: tuple[str, ...] = ()
+    approvers: tuple[str, ...] = ()
+    operators: tuple[str, ...] = ()
+    timer_region: str | None = None
+
+
+def merge_variables(
+    record: Record,
+    existing: Mapping[str, Any],
+    placement: Placement,
+    party: str,
+    random_bytes: Callable[[int], bytes],
+    may_hold_storage: Callable[[], bool] = lambda: True,
+) -> dict[str, Any]:
+    """Return a root's variables; raises SettingsError for a missing or invalid option, or a move of its storage.
+
+    Args:
+        party: the start of the globally unique name that resources in Azure get.
+        may_hold_storage: returns False if the root has certainly created no storage, so that it can still move.
+    """
+    variables = dict(existing) | {
+        "consortiums": [record.consortium],
+        "federations": existing.get("federations", []),
+        "package": f"dist/{record.cloud}-{record.side}.zip",
+    }
+    for (name, option, pattern, expected), given in zip(
+        _FIXED[record.cloud], (placement.account, placement.region), strict=True
+    ):
+        variables[name] = _check(option, given or existing.get(name), pattern, expected)
+        if existing.get(name, variables[name]) != variables[name] and may_hold_storage():
+            problem = (
+                f"the deployment is in {existing[name]}, and moving it would replace its storage: leave it out. If it "
+                "holds nothing yet, run `terraform destroy` in cloud/, remove that folder and start again"
+            )
+            raise SettingsError(option, [problem])
+    if placement.alert_emails:
+        variables["alert_emails"] = [_check("--alert", each, _EMAIL, "an address") for each in placement.alert_emails]
+    if placement.approvers:
+        variables["approvers"] = [_check("--approver", each, *_APPROVER[record.cloud]) for each in placement.approvers]
+    if placement.operators and record.cloud != "azure":
+        raise SettingsError("--operator", ["applies only to Azure: in Google Cloud, grant the role Storage Admin"])
+    if record.cloud == "azure":
+        stem = re.sub(r"^[0-9]+", "", party.replace("-", ""))[:_STEM] or "fedbucket"
+        variables.setdefault("name", stem + random_bytes(4).hex())
+        added = [_check("--operator", each.lower(), *_APPROVER["azure"]) for each in placement.operators]
+        variables["operators"] = sorted({*(existing.get("operators") or ()), *added})
+        variables.setdefault("applier_is_operator", True)
+    return variables | _timer_variables(record, existing, placement)
+
+
+def _timer_variables(record: Record, existing: Mapping[str, Any], placement: Placement) -> dict[str, str]:
+    """Return the timer's region if one is given. A root that stays in its region is not checked again."""
+    if placement.timer_region:
+        if record.cloud != "gcp":
+            raise SettingsError("--timer-region", ["applies only to Google Cloud: leave it out"])
+        timer_region = _check("--timer-region", placement.timer_region, *_GOOGLE_REGION)
+        warn_of_timer_region(timer_region)
+        return {"timer_region": timer_region}
+    is_settled = existing.get("timer_region") or placement.region == existing.get("region")
+    if record.cloud == "gcp" and placement.region and not is_settled:
+        require_scheduler(placement.region)
+    return {}
+
+
+def data_variables(record: Record, data: str, encoder: str | None = None) -> dict[str, str]:
+    """Return the variable that lets a client's functions read `data`, and `encoder` beside it; raises SettingsError."""
+    scheme, variable = _DATA[record.cloud]
+    if not data.startswith(scheme) or (located := in_bucket(data)) is None:
+        bucket = "BUCKET" if record.cloud == "gcp" else "ACCOUNT/CONTAINER"
+        problem = f"expected {scheme}{bucket}/NAME, got {data}: upload the data to a bucket in the functions' region"
+        raise SettingsError("--data", [problem])
+    if encoder and "://" in encoder and not encoder.startswith(f"{located[0]}/"):
+        raise SettingsError(
+            "--encoder", [f"expected a prefix in {located[0]}, the only bucket that the functions read"]
+        )
+    return {variable: located[0].removeprefix(scheme)}
+
+
+def require_one_data_bucket(client: ClientSettings) -> None:
+    """Raise SettingsError unless all tables are in the bucket of `data`, the only one that the functions may read."""
+    bucket = (in_bucket(client.data) or (client.data,))[0]
+    for table in client.tables.values():
+        if not table.data.startswith(f"{bucket}/"):
+            raise SettingsError("--data", [f"expected {bucket}/NAME, got {table.data}: the functions read one bucket"])
+
+
+def job_variables(
+    record: Record, existing: Mapping[str, Any], image: str | None, registry: str | None
+) -> dict[str, Any]:
+    """Return the variable `job` with this image, keeping its other settings; raises SettingsError.
+
+    Args:
+        image: "" removes the job, and None keeps it as it is.
+        registry: in Azure, the resource id of the image's registry.
+    """
+    if registry is not None and (not image or record.cloud != "azure"):
+        raise SettingsError("--registry", ["applies only to --job in Azure"])
+    if not image:
+        return {} if image is None else {"job": None}
+    job = existing.get("job") or {}
+    server, _, name = _check("--job", image, _IMAGE, "an image with its registry, such as HOST/client:1").partition("/")
+    if record.cloud == "gcp":
+        return {"job": job | {"image": image}}
+    known = job.get("registry", {})
+    registry = registry or (known.get("id") if known.get("server") == server else None)
+    resource = _check("--registry", registry, _REGISTRY, "the registry's id, as `az acr show --query id` prints it")
+    return {"job": job | {"image": name, "registry": {"id": resource, "server": server}}}
+
+
+def scratch_variables(record: Record, variables: Mapping[str, Any], gib: int | None) -> dict[str, Any]:
+    """Return the variable `job` with a scratch disk, which 0 removes and None keeps as it is; raises SettingsError."""
+    if gib is None:
+        return {}
+    if record.cloud != "gcp":
+        raise SettingsError("--job-scratch", ["applies only to Google Cloud: a job in Azure already has a disk"])
+    if not variables.get("job"):
+        raise SettingsError("--job-scratch", ["applies only to a job: add --job IMAGE"])
+    return {"job": variables["job"] | {"scratch_gib": gib or None}}
+
+
+def _check(option: str, value: str | None, pattern: str, expected: str) -> str:
+    if value is None or not re.fullmatch(pattern, value):
+        raise SettingsError(option, [f"expected {expected}, got {value or 'nothing'}"])
+    return value

@@ -1,0 +1,29 @@
+"""Check that a script trains and ties the same tensors as the other sites.
+
+Under secure aggregation, each site adds only a share of the noise. A site that left out a tensor, or gave two tensors
+the same noise, would weaken the guarantee of the sites that do not. No digest pins a script, so the settings decide.
+"""
+
+import json
+from collections.abc import Collection, Mapping
+
+from fedbucket.learners.tasks.tensor_roles import group_tied_names
+from fedbucket.protocol.errors import TaskError
+from fedbucket.wording import some
+
+
+def require_trained(trained: Collection[str], agreed: Collection[str]) -> None:
+    """Raise TaskError unless the script has a gradient for every tensor that the study trains."""
+    missing = sorted(set(agreed) - set(trained))
+    if missing:
+        raise TaskError(
+            f"the study trains {some([repr(name) for name in missing], 6)}, for which this script has no gradient. All "
+            "sites must train the same tensors. If these are frozen or are buffers, the coordinator creates the study "
+            "with `--untrained PATTERN` or with fedbucket.new_from_model(). Nothing was charged or sent"
+        )
+
+
+def describe_undeclared_ties(first_names: Mapping[str, str]) -> str:
+    """Return what to do if the ties of a script's model are not those in the settings."""
+    groups = json.dumps(group_tied_names(first_names), ensure_ascii=False)
+    return f"this model ties other weights than the study declares. A study for it needs `tied = {groups}` in [train]"

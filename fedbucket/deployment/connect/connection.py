@@ -1,0 +1,355 @@
+"""A connection hands out global models and uploads what a script has trained.
+
+Every upload goes through `client.rounds`, which clips, adds noise, charges the ledger and masks as it does for a task.
+"""
+
+import logging
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Self
+
+import numpy as np
+
+from fedbucket.aggregator.public_view import public_outcome
+from fedbucket.client import rounds
+from fedbucket.client.assignment import Assignment, Learn
+from fedbucket.client.consent import agreed
+from fedbucket.client.context import Client
+from fedbucket.client.round_status import has_answered, is_round_open
+from fedbucket.client.update import Learned
+from fedbucket.deployment.connect.metrics import select_shared_metrics
+from fedbucket.deployment.connect.pytorch import ModuleTrainer
+from fedbucket.deployment.connect.round import Round as Round
+from fedbucket.deployment.connect.selection import Participant
+from fedbucket.deployment.connect.weights import GlobalModel, make_update, refuse_finished_weights
+from fedbucket.deployment.self_hosted.client_loop import describe_spending
+from fedbucket.deployment.self_hosted.polling import SHORTEST_PAUSE, Pacing, WatchedFile
+from fedbucket.learners.tasks.tensor_roles import list_variances
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import find, sha256
+from fedbucket.protocol.endings import AS_INTENDED, ending
+from fedbucket.protocol.errors import (
+    BudgetExceeded,
+    InvalidTensorFile,
+    NotFound,
+    RoundClosed,
+    RunStopped,
+    StoreUnavailable,
+    TaskError,
+)
+from fedbucket.protocol.public import read_rejections, read_settings
+from fedbucket.protocol.records import Best, Finished
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import ANY_SIZE, Store, exists
+from fedbucket.protocol.stores.urls import EMULATED_BUCKET
+from fedbucket.protocol.visible import visible
+from fedbucket.protocol.weights import layout
+from fedbucket.wording import some
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class _Download:
+    """The global model that was read last, with its version in the parent's bucket."""
+
+    key: str
+    version: str
+    content: bytes
+
+
+class Connection:
+    """One client's part in one study with `trainer = "external"`. See `fedbucket.connect`.
+
+    Args:
+        report: called with each line of progress.
+
+    Attributes:
+        study: the study's full name.
+        trainer: keeps what `Round.train` reuses from round to round.
+    """
+
+    def __init__(self, path: Path, study: str | None, report: Callable[[str], None]) -> None:
+        self._file = WatchedFile(path.absolute())
+        self._participant = Participant(path)
+        self.study = self._participant.choose_study(study)
+        self._report: Callable[[str], None] = lambda line: report(visible(f"{self.study}: {line}"))
+        self._finished: Finished | None = None
+        self._submitted: int | None = None
+        self._missed: int | None = None
+        self._download: _Download | None = None
+        self._warnings: set[str] = set()
+        self.trainer = ModuleTrainer()
+        self._rejected: set[int] = set()
+        self._participant.find_settings(self.study)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        """Stay until the last masked upload no longer needs this client's shares, unless the block has failed."""
+        if kind is None and self._owes_shares():
+            for _attempt in self._attempts("the request to unmask the sum", timeout=None):
+                self._poll()
+                if not self._owes_shares():
+                    return
+
+    @property
+    def id(self) -> str:
+        """The client's id."""
+        return self._participant.client.settings.id
+
+    @property
+    def state(self) -> Store:
+        """The client's private state."""
+        return self._participant.client.state
+
+    @property
+    def settings(self) -> FederationSettings:
+        """The study's settings; raises NotFound before it has started."""
+        return read_settings(self._parent, self.study)
+
+    def rounds(self, timeout: float | None = None) -> Iterator[Round]:
+        """Yield each round that waits for this client's update, until the study has ended.
+
+        While it waits, it answers requests to unmask a sum. After a restart it resumes at the open round.
+
+        Args:
+            timeout: the longest wait for one round, in seconds; None for no limit.
+
+        Raises:
+            TimeoutError: no round opened in time.
+            RunStopped: the study ended without a usable model, or without any update of this client.
+
+        Example:
+            for round in client.rounds():
+                round.train(model, dataset, loss)
+        """
+        number = self._wait_for_round(-1, timeout)
+        while number is not None:
+            yield Round(number, self._read_model(number), self.settings.total_rounds, self)
+            if number != self._missed and not has_answered(self._participant.client, self._parent, self.study, number):
+                log.warning("warning: %s: %s has no update from %s", self.study, self._name_round(number), self.id)
+            number = self._wait_for_round(number, timeout)
+        self._report_ending()
+
+    def final_model(self) -> GlobalModel:
+        """Return the study's final model; raises RunStopped if it has not ended.
+
+        Example:
+            client.final_model().load_into(model)
+        """
+        finished = find(self._parent, str(keys.Finished(self.study)), Finished)
+        if finished is None:
+            raise RunStopped(f"{self.study} has not ended, so it has no final model: iterate over rounds() first")
+        content = self._read_model(finished.round)
+        if sha256(content) != finished.sha256:
+            raise InvalidTensorFile(f"the final model of {self.study} does not have the SHA-256 in finished.json")
+        return GlobalModel(finished.round, content)
+
+    def best_model(self) -> GlobalModel:
+        """Return the model with the best shared metric under `stop.patience`, and otherwise the final model.
+
+        Example:
+            client.best_model().load_into(model)
+        """
+        best = find(self._parent, str(keys.Best(self.study)), Best)
+        if best is None:
+            return self.final_model()
+        return GlobalModel(best.round, self._read_model(best.round))
+
+    def submit(
+        self,
+        number: int,
+        model_sha256: str,
+        weights: Mapping[str, Any],
+        *,
+        metrics: Mapping[str, Any] | None = None,
+    ) -> bool:
+        """Do what `Round.submit` does, for weights that were trained from the global model with this digest."""
+        refuse_finished_weights(self.settings)
+        return self._release(number, model_sha256, partial(make_update, weights), metrics)
+
+    def submit_step(self, round_: Round, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:
+        """Upload the step of `Round.train` or `Round.submit_gradients`, whose `learn` clips each example's gradient."""
+        if not self.settings.protects_examples:
+            raise TaskError(
+                f"{self.study} does not protect single examples: train the model yourself and call round.submit(), or "
+                "create a study with `--epsilon 4 --protect example`. Nothing was charged or sent"
+            )
+        try:
+            return self._release(round_.number, sha256(round_.content), learn, metrics)
+        except RoundClosed:
+            self._missed = round_.number
+            self._warn_once(f"{self._name_round(round_.number)} closed before {self.id} answered. Nothing was charged")
+            return False
+
+    def _release(self, number: int, model_sha256: str, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:
+        """Answer a round, and return whether this call's update is the one that stands; raises RoundClosed."""
+        client = self._prepare()
+        name = self._name_round(number)
+        if client is not None:
+            stored: list[keys.Release] = []
+            submitting = replace(
+                client,
+                learn=partial(self._learn_with_metrics, learn, metrics),
+                has_external_weights=True,
+                downloaded_model=self._find_download(number, model_sha256),
+                on_release=stored.append,
+            )
+            answer = rounds.train(submitting, self.study, number, model_sha256)
+            if answer is not None and answer.withdrawn:
+                raise BudgetExceeded(self._describe_withdrawal(number))
+            if answer is not None and stored:
+                self._submitted = number
+                spending = describe_spending(client, self.settings, after_update=True)
+                self._report(f"{name}: uploaded {self._parent.url}/{answer}{spending}")
+                return True
+        if exists(self._parent, str(keys.Answer(self.study, self.id, number))):
+            message = "warning: %s: %s already has an update from %s, which stands. These weights were not used"
+            log.warning(message, self.study, name, self.id)
+            return False
+        raise RoundClosed(
+            f"{self.study}: {name} has closed, so these weights are stale. They were neither charged nor sent: fetch "
+            "the current global model, and train from it"
+        )
+
+    def _learn_with_metrics(self, learn: Learn, metrics: Mapping[str, Any] | None, assignment: Assignment) -> Learned:
+        # The assignment's settings have passed the consent check. A second reading from the parent might differ.
+        shared = select_shared_metrics(metrics, assignment.settings, self.id, self._warn_once)
+        return replace(learn(assignment), metrics=shared)
+
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            log.warning("warning: %s: %s", self.study, visible(message))
+
+    @property
+    def _parent(self) -> Store:
+        return self._participant.open_parent(self.study)
+
+    def _prepare(self) -> Client | None:
+        """Return the client for the study's rounds, by today's client.toml; None if it has none to answer yet."""
+        if self._file.has_changed():
+            changed = WatchedFile(self._file.path)
+            self._participant, self._file = Participant(changed.path), changed
+        if self._participant.find_settings(self.study) is None:
+            return None
+        client = self._participant.prepare(self.study)
+        if client is None:
+            return None
+        # No function trains these rounds, so none is waited for.
+        return replace(client, time_limit=0, known_entries=client.entries)
+
+    def _wait_for_round(self, after: int, timeout: float | None) -> int | None:
+        """Return the number of the next round to answer; None once the study has ended."""
+        for _attempt in self._attempts("a global model", timeout):
+            number = self._poll()
+            if self._finished is not None:
+                return None
+            if number is not None and number > after:
+                return number
+        raise TimeoutError(f"{self.study}: no new round has opened. `fedbucket status` shows whom it waits for")
+
+    def _attempts(self, awaited: str, timeout: float | None) -> Iterator[None]:
+        """Yield at once, and then after each pause, until the time is up."""
+        end = time.monotonic() + (float("inf") if timeout is None else timeout)
+        is_free = self._parent.url.endswith(f"/{EMULATED_BUCKET}")  # a real cloud bills every request
+        pacing, is_first = Pacing(SHORTEST_PAUSE if is_free else None), True
+        yield
+        while time.monotonic() < end:
+            if is_first:
+                self._report(f"waiting for {awaited}")
+            time.sleep(max(0.0, min(pacing.next_pause(is_first), end - time.monotonic())))
+            is_first = False
+            yield
+
+    def _poll(self) -> int | None:
+        """Take every step that needs no training, and return the round that waits for an update, if any."""
+        try:
+            finished = find(self._parent, str(keys.Finished(self.study)), Finished)
+            self._warn_of_rejections()
+            if finished is not None:
+                self._participant.close(self.study)
+                self._finished = finished
+                return None
+            client = self._prepare()
+            return None if client is None else self._sweep(client)
+        except StoreUnavailable as error:
+            log.warning("%s: %s; trying again", self.study, visible(str(error)))
+            return None
+
+    def _sweep(self, client: Client) -> int | None:
+        # First, so that the sweep has checked any round that is returned.
+        number = client.models.find_newest(self._parent, self.study)
+        answer = rounds.sweep_federation(client, agreed(client.settings, self.study))
+        if isinstance(answer, keys.UnmaskAnswer):
+            self._report(f"{self._name_round(answer.round)}: answered the request to unmask the sum")
+        elif answer is not None and answer.withdrawn:
+            log.warning("warning: %s", self._describe_withdrawal(answer.round))
+        elif answer is not None:
+            self._report(f"{self._name_round(answer.round)}: uploaded the update that was submitted earlier")
+        if number is None or has_answered(client, self._parent, self.study, number):
+            return None
+        return number if is_round_open(client, self._parent, self.settings, number) else None
+
+    def _owes_shares(self) -> bool:
+        if self._submitted is None or self._finished is not None or self.settings.secure_aggregation is None:
+            return False
+        ends = (keys.UnmaskAnswer(self.study, self.id, self._submitted), keys.Model(self.study, self._submitted + 1))
+        return not any(exists(self._parent, str(key)) for key in ends)
+
+    def _find_download(self, number: int, model_sha256: str) -> bytes | None:
+        """Return a global model without reading it again; None if it was not the last one read, or was replaced."""
+        download = self._download
+        if download is None or download.key != str(keys.Model(self.study, number)):
+            return None
+        with suppress(NotFound):  # the model of a closed round may have expired
+            if self._parent.stat(download.key).version == download.version and sha256(download.content) == model_sha256:
+                return download.content
+        return None
+
+    def _read_model(self, number: int) -> bytes:
+        key = str(keys.Model(self.study, number))
+        version = self._parent.stat(key).version
+        content = self._parent.read(key, limit=ANY_SIZE)
+        self._download = _Download(key, version, content)
+        weights = layout.load(content)
+        if not all(np.isfinite(array).all() for array in weights.values()):
+            raise InvalidTensorFile(f"global model {number} of {self.study} is not finite: ask the parent")
+        negative = [repr(name) for name in list_variances(weights) if (weights[name] < 0).any()]
+        if negative:
+            self._warn_once(
+                f"the global model has negative variances in {some(negative)}, so it predicts NaN. Noise causes that, "
+                "or a server optimizer in a study of fedbucket 0.4.0. Start a new study, under noise with group "
+                "normalisation"
+            )
+        return content
+
+    def _warn_of_rejections(self) -> None:
+        for number, code in read_rejections(self._parent, self.study, self.id, skip=self._rejected).items():
+            log.warning("warning: %s: the update to %s was rejected: %s", self.study, self._name_round(number), code)
+            self._rejected.add(number)
+
+    def _report_ending(self) -> None:
+        assert self._finished is not None, "the wait has ended with the study"
+        last, reason = self._finished.round, self._finished.reason
+        outcome = public_outcome(self._parent, self.settings, last, reason, [self.id])
+        if outcome.exit_status != AS_INTENDED:
+            raise RunStopped(f"{self.study}: {ending(last, reason)}. {outcome.warning or ''}".strip())
+        if outcome.warning:
+            log.warning("warning: %s: %s", self.study, outcome.warning)
+        self._report(ending(last, reason))
+
+    def _name_round(self, number: int) -> str:
+        return f"round {number + 1}/{self.settings.total_rounds}"
+
+    def _describe_withdrawal(self, number: int) -> str:
+        return (
+            f"{self.study}: {self.id} skips {self._name_round(number)} and sends no weights: its privacy budget or its "
+            "approval does not cover the round, or a dispute about masks excludes it"
+        )

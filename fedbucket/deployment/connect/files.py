@@ -1,0 +1,88 @@
+"""Rounds by files. `fetch` records in private state which global model it handed out, and `submit` answers that one."""
+
+import logging
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack
+from pathlib import Path
+
+from fedbucket.deployment.connect.connection import Connection, Round
+from fedbucket.deployment.connect.weights import refuse_finished_weights
+from fedbucket.learners.tasks.weight_file import open_weight_file
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document, sha256
+from fedbucket.protocol.errors import InvalidTensorFile, NotFound, RoundClosed
+from fedbucket.protocol.settings import Sha256
+from fedbucket.protocol.stores import ObjectInfo, put
+
+log = logging.getLogger(__name__)
+
+_CLOCK_SLACK = 2.0  # seconds; some stores and file systems keep only whole ones
+
+
+class FetchedModel(Document):
+    """In private state: the global model that `fedbucket client fetch` wrote for a round."""
+
+    federation: str
+    round: int
+    model_sha256: Sha256
+
+
+def fetch_to_file(connection: Connection, out: Path, timeout: float | None) -> Round | None:
+    """Write the global model of the next round and return that round, or write the final model and return None."""
+    round_ = next(connection.rounds(timeout), None)
+    if round_ is None:
+        connection.final_model().save(out)
+        return None
+    round_.save(out)
+    record = FetchedModel(federation=connection.study, round=round_.number, model_sha256=sha256(round_.content))
+    put(connection.state, str(keys.Fetched(connection.study, round_.number)), record.to_bytes())
+    return round_
+
+
+def submit_file(
+    connection: Connection, path: Path, metrics: Mapping[str, float] | None = None, *, skip_closed: bool = False
+) -> bool:
+    """Submit a safetensors or .npz file to the round that was fetched last. Returns and raises as `Round.submit`.
+
+    Args:
+        skip_closed: warn and return False if the round has closed. A stale file still raises RoundClosed.
+    """
+    refuse_finished_weights(connection.settings)
+    records = list(connection.state.list(keys.Fetched.prefix(federation=connection.study)))
+    if not records:
+        raise NotFound(f"no round of {connection.study} was fetched: run `fedbucket client fetch`, and train its model")
+    fetched = FetchedModel.from_bytes(connection.state.read(records[-1].key), records[-1].key)
+    with ExitStack() as stack:
+        try:
+            weights = stack.enter_context(open_weight_file(path))
+        except InvalidTensorFile as error:
+            raise InvalidTensorFile(
+                f"{path}: expected a safetensors or .npz file: {error}. Nothing was sent"
+            ) from error
+        _refuse_stale_file(path, weights.metadata, fetched, records)
+        try:
+            return connection.submit(fetched.round, fetched.model_sha256, weights, metrics=metrics)
+        except RoundClosed as error:
+            if not skip_closed:
+                raise
+            log.warning("warning: %s", error)
+            return False
+
+
+def _refuse_stale_file(
+    path: Path, metadata: Mapping[str, str], fetched: FetchedModel, records: list[ObjectInfo]
+) -> None:
+    names_study = metadata.get("federation") == fetched.federation
+    names_other_round = names_study and metadata.get("round") not in (None, str(fetched.round))
+    if names_other_round or (len(records) > 1 and _is_older(path, records[-1])):
+        evidence = "its metadata name another round" if names_other_round else "it is older than the last fetch"
+        raise RoundClosed(
+            f"{path} is stale: {evidence}. Expected weights that were trained from global model {fetched.round}: "
+            "train the fetched model, and write the file again. Nothing was charged or sent"
+        )
+
+
+def _is_older(path: Path, record: ObjectInfo) -> bool:
+    """Compare ages, so that the store's clock need not agree with this machine's."""
+    return time.time() - path.stat().st_mtime > record.age + _CLOCK_SLACK

@@ -1,0 +1,74 @@
+"""Call a script's gradient function in its own structures, and return one flat gradient per example."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.deployment.connect.agreement import require_trained
+from fedbucket.deployment.connect.trees import Arrays, fill_tree, flatten_tree
+from fedbucket.protocol.errors import TaskError
+
+Gradients = Callable[[Any, Any, NDArray[np.uint32]], Any]
+"""(weights, batch, seeds) → each weight's gradients, with one example per row."""
+
+
+@dataclass(frozen=True)
+class GradientFunction:
+    """A script's function for per-example gradients.
+
+    Attributes:
+        weight_template: the structure in which it takes the weights; None for a flat dict.
+        batch_template: the structure in which it takes a batch.
+        trained: the tensors whose gradients are used, in order. The settings fix them, and no example does.
+        tied: the first name of a tied weight, by each further name.
+    """
+
+    gradients: Gradients
+    weight_template: Any
+    batch_template: Any
+    trained: Sequence[str]
+    tied: Mapping[str, str]
+    batch_size: int
+
+    def __call__(self, weights: Arrays, batch: Arrays, seeds: NDArray[np.uint32]) -> NDArray[np.float64]:
+        """Return a new array of shape (batch size, trained weights); raises TaskError for other names or shapes."""
+        own_weights = _copy(weights)  # the function may change its arguments
+        if self.weight_template is not None:
+            own_weights = fill_tree(self.weight_template, own_weights)
+        own_batch = fill_tree(self.batch_template, _copy(batch))
+        with np.errstate(all="ignore"):  # a gradient that is not finite counts as 0
+            try:
+                returned = self.gradients(own_weights, own_batch, seeds.copy())
+            except KeyError as error:
+                if self.weight_template is None and any("/" in name for name in weights):
+                    error.add_note("The weights are a flat dict. For nested ones, pass like=params.")
+                raise
+            gradients = flatten_tree(returned, weights)
+            self._check_shapes(gradients, weights)
+            for name, first_name in self.tied.items():
+                if name in gradients:
+                    gradients[first_name] = gradients.get(first_name, 0) + gradients[name]
+            require_trained(gradients, self.trained)
+            parts = [gradients[name].reshape(self.batch_size, weights[name].size) for name in self.trained]
+            return np.concatenate(parts, axis=1, dtype=np.float64)
+
+    def _check_shapes(self, gradients: Arrays, weights: Arrays) -> None:
+        for name, gradient in gradients.items():
+            if name not in weights:
+                raise TaskError(
+                    f"the gradient {name!r} is for no tensor of the global model: expected the names of the weights, "
+                    f"such as {min(weights)!r}. Nothing was charged or sent"
+                )
+            expected = (self.batch_size, *weights[name].shape)
+            if gradient.shape != expected:
+                raise TaskError(
+                    f"the gradient {name!r} has shape {gradient.shape}, expected {expected}: one gradient per example, "
+                    "as jax.vmap(jax.grad(loss)) returns them. Nothing was charged or sent"
+                )
+
+
+def _copy(arrays: Arrays) -> Arrays:
+    return {name: array.copy() for name, array in arrays.items()}

@@ -1,0 +1,75 @@
+"""Test on synthetic examples that a script's function computes each gradient from its own example alone.
+
+The test catches batch statistics, state between calls, and randomness that does not come from the seeds. It can miss
+what only other values trigger.
+"""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.deployment.connect.gradient_function import GradientFunction
+from fedbucket.deployment.connect.trees import Arrays
+from fedbucket.protocol.errors import TaskError
+
+
+@contextmanager
+def probing(function: GradientFunction, weights: Arrays, columns: Arrays) -> Iterator[None]:
+    """Test the function before the block, and afterwards that it has kept no state; raises TaskError.
+
+    The parent chooses the global weights, and could hide a fault with them. So synthetic weights are tried as well.
+
+    Args:
+        columns: the real examples, of which only the shapes of a row and the types are read.
+    """
+    random = np.random.default_rng(0)
+    seeds = np.arange(function.batch_size, dtype=np.uint32)
+    batch = _draw_batch(columns, function.batch_size, random)
+    other_batch = _draw_batch(columns, function.batch_size, random)
+    synthetic_weights = _draw_weights(function, weights, random)
+    halves = np.array_split(random.permutation(function.batch_size), 2)
+
+    for trial_weights in (weights, synthetic_weights):
+        expected = function(trial_weights, batch, seeds)
+        for kept in halves:
+            mixed_batch = {name: column.copy() for name, column in other_batch.items()}
+            for name, column in mixed_batch.items():
+                column[kept] = batch[name][kept]
+            _require_equal(function(trial_weights, mixed_batch, seeds)[kept], expected[kept])
+    yield
+    _require_equal(function(synthetic_weights, batch, seeds), expected)
+
+
+def _draw_batch(columns: Arrays, size: int, random: np.random.Generator) -> Arrays:
+    """Return numbers between 0 and 1, which are valid for a logarithm, as a probability and as an index."""
+    batch: Arrays = {}
+    for name, column in columns.items():
+        values = random.random((size, *column.shape[1:]))
+        if column.dtype.kind != "f":
+            values = values.round()
+        batch[name] = values.astype(column.dtype)
+    return batch
+
+
+def _draw_weights(function: GradientFunction, weights: Arrays, random: np.random.Generator) -> Arrays:
+    synthetic = dict(weights)
+    for name, array in weights.items():
+        if array.dtype.kind != "f":
+            continue
+        values = random.normal(size=array.shape) / math.sqrt(max([1, *array.shape]))
+        if name not in function.trained and array.ndim <= 1:
+            values = 1 + np.abs(values)  # it may be a variance
+        synthetic[name] = np.asarray(values, array.dtype)
+    return synthetic
+
+
+def _require_equal(gradients: NDArray[np.float64], expected: NDArray[np.float64]) -> None:
+    if not np.array_equal(gradients, expected, equal_nan=True):
+        raise TaskError(
+            "an example's gradient depends on other examples, on an earlier call, or on randomness besides `seeds`, so "
+            "clipping cannot bound its effect. Compute each gradient from its own example and its own seed, without "
+            "batch statistics. Nothing was charged or sent"
+        )

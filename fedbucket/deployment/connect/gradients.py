@@ -1,0 +1,123 @@
+"""One private step from a script's function for per-example gradients, in any framework. This needs only NumPy.
+
+fedbucket calls the function, so it decides which examples it sees: each at most once, in a secret slot of a batch of
+fixed shape (`client.privacy.secret_slots`). Each gradient is clipped in float64.
+`gradient_probe` tests the function first.
+"""
+
+import logging
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.secret_slots import HOLE, Slots, draw_round_slots, rounding
+from fedbucket.client.update import Learned
+from fedbucket.deployment.connect.gradient_function import GradientFunction, Gradients
+from fedbucket.deployment.connect.gradient_probe import probing
+from fedbucket.deployment.connect.trees import Arrays, flatten_tree
+from fedbucket.learners.tasks.tensor_roles import list_trained, map_tied_names
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.weights import layout
+
+log = logging.getLogger(__name__)
+
+DEFAULT_BATCH_SIZE = 64
+
+
+def take_step(
+    assignment: Assignment, gradients: Gradients, examples: Any, like: Any, batch_size: int, uniforms: Source
+) -> Learned:
+    """Return u = −η/(qn) · Σ clip(gradient, C) over the round's sample, before noise. See `Round.submit_gradients`."""
+    settings = assignment.settings
+    mechanism = assignment.mechanism
+    if mechanism is None or mechanism.privacy.mechanism != "ornstein-uhlenbeck":
+        raise TaskError(
+            f'submit_gradients() needs mechanism = "ornstein-uhlenbeck", and {settings.name} has '
+            f'"{settings.privacy.mechanism}": use round.train(). Nothing was charged or sent'
+        )
+    if not isinstance(batch_size, int) or batch_size < 1:
+        raise TaskError(f"batch_size: expected a whole number from 1, got {batch_size!r}")
+    declared = mechanism.entry.examples
+    columns = read_examples(examples)
+    count = count_examples(columns, declared)
+    if assignment.is_first and not mechanism.entry.fits(count):
+        log.warning("warning: %d examples are declared, but there are only %d", declared, count)
+
+    weights = {name: array.copy() for name, array in layout.load(assignment.model).items()}
+    trained = list_trained(settings, weights)
+    tied = map_tied_names(settings, weights)
+    function = GradientFunction(gradients, like, examples, trained, tied, batch_size)
+    share = mechanism.privacy.round_share
+    slots = draw_round_slots(count, declared, share, uniforms)
+    with probing(function, weights, columns):
+        total = sum_clipped(function, weights, columns, slots, mechanism.privacy.clip_norm, uniforms)
+    total *= -settings.train.learning_rate / (share * declared)
+
+    ends = np.cumsum([weights[name].size for name in trained])
+    parts = np.split(total, ends[:-1])
+    difference = {name: part.reshape(weights[name].shape) for name, part in zip(trained, parts, strict=True)}
+    return Learned(difference, tied=tied)
+
+
+def read_examples(examples: Any) -> Arrays:
+    """Return the arrays of a tuple or dict by name; raises TaskError unless they hold numbers along a first axis."""
+    expected = "examples: expected a tuple or dict of numeric arrays with one example per row, such as (x, y)"
+    if not isinstance(examples, tuple | dict):
+        raise TaskError(f"{expected}, got {type(examples).__name__}")
+    columns = flatten_tree(examples)
+    if not columns or any(column.ndim == 0 or column.dtype.kind not in "biuf" for column in columns.values()):
+        raise TaskError(f"{expected}. Convert lists with numpy.array, and encode text as numbers")
+    return columns
+
+
+def count_examples(columns: Arrays, declared: int) -> int:
+    """Return the common length of the arrays; raises TaskError if there is none, or if it exceeds the declared one."""
+    lengths = sorted({len(column) for column in columns.values()})
+    if len(lengths) > 1:
+        raise TaskError(f"examples: expected arrays of one length, got lengths {lengths}. Nothing was charged or sent")
+    if lengths[0] > declared:
+        raise TaskError(
+            f"examples: expected at most the {declared} declared examples, got {lengths[0]}: ask the coordinator for "
+            "a study that declares more. Nothing was charged or sent"
+        )
+    return lengths[0]
+
+
+def sum_clipped(
+    function: GradientFunction, weights: Arrays, columns: Arrays, slots: Slots, clip_norm: float, uniforms: Source
+) -> NDArray[np.float64]:
+    """Return the flat sum of the clipped gradients of the examples in `slots`. One that is not finite counts as 0."""
+    batch_size = function.batch_size
+    slots = np.pad(slots, (0, -len(slots) % batch_size), constant_values=HOLE)
+    dimension = sum(weights[name].size for name in function.trained)
+    limit = clip_norm * (1 - rounding(len(slots), dimension))
+    total = np.zeros(dimension)
+    non_finite = 0
+    for rows in slots.reshape(-1, batch_size):
+        seeds = (uniforms(batch_size) * 2.0**32).astype(np.uint32)
+        gradients = function(weights, _fill_batch(columns, rows), seeds)
+        with np.errstate(all="ignore"):
+            norms = np.sqrt(np.einsum("ij,ij->i", gradients, gradients))
+        is_example = rows != HOLE
+        is_counted = is_example & np.isfinite(norms)
+        non_finite += int(np.count_nonzero(is_example & ~is_counted))
+        gradients[~is_counted] = 0
+        norms[~is_counted] = 0
+        with np.errstate(all="ignore"):  # a script's np.seterr must not turn an underflow into a failure
+            total += (limit / np.maximum(norms, limit)) @ gradients
+    if non_finite:
+        log.warning("warning: %d examples count as 0, as their gradients are not finite: look for NaN", non_finite)
+    return total
+
+
+def _fill_batch(columns: Arrays, rows: Slots) -> Arrays:
+    """Return a batch with each example in its slot, and zeros as padding."""
+    is_example = rows != HOLE
+    batch = {}
+    for name, column in columns.items():
+        batch[name] = np.zeros((len(rows), *column.shape[1:]), column.dtype)
+        batch[name][is_example] = column[rows[is_example]]
+    return batch

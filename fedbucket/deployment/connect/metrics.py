@@ -1,0 +1,34 @@
+"""Check the metrics that a script shares, before anything is charged."""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from fedbucket.learners.tasks.code import drop_undefined_metrics, refuse_unfit_metrics
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import FederationSettings
+
+
+def select_shared_metrics(
+    metrics: Mapping[str, Any] | None, settings: FederationSettings, client: str, warn: Callable[[str], None]
+) -> Metrics:
+    """Return the metrics to upload: none unless the study shares them openly, to which each client must consent.
+
+    Raises:
+        TaskError: the parent would reject them, or they lack the metric for early stopping.
+    """
+    if settings.metrics.share != "open":
+        if metrics is not None:
+            warn('the metrics are not sent, because the study does not have metrics.share = "open"')
+        return {}
+    if metrics is None:
+        warn("the study shares metrics, but this site gives none: the learning curve and early stopping lack it")
+        return {}
+    try:
+        numbers = {str(name): float(value) for name, value in metrics.items()}
+    except (AttributeError, TypeError, ValueError, RuntimeError) as error:
+        raise TaskError('metrics: expected numbers by name, such as {"accuracy": 0.9}; nothing was sent') from error
+    refuse_unfit_metrics(SimpleNamespace(path=Path("metrics")), numbers, settings.stop, "the script")
+    return drop_undefined_metrics(numbers, client)

@@ -1,0 +1,79 @@
+"""The PyTorch side of a connection. PyTorch is imported only when a script passes a module."""
+
+import inspect
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.privacy.noise import system_normals, system_uniforms
+from fedbucket.client.update import Learned
+from fedbucket.deployment.connect.agreement import describe_undeclared_ties, require_trained
+from fedbucket.learners.tasks.tensor_roles import group_tied_names, list_trained, map_tied_names
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
+
+if TYPE_CHECKING:
+    from fedbucket.learners.neural.script_model import InitialModel, ScriptModel
+
+
+class ModuleTrainer:
+    """Trains a script's module in each round of one connection.
+
+    Attributes:
+        has_exposed_weights: whether the script has received any global weights.
+    """
+
+    def __init__(self) -> None:
+        self.has_exposed_weights = False
+        self._model: ScriptModel | None = None
+
+    def keep_first(self, model: Any) -> None:
+        """Copy the first module that the script shows, before any global weights are loaded into it."""
+        from fedbucket.learners.neural.keras_models import has_keras_layers
+
+        if self._model is None and not has_keras_layers(model):  # those are trained from their function
+            self._adopt(model)
+
+    def train(self, model: Any, dataset: Any, loss: Any, collate: Any, assignment: Assignment) -> Learned:
+        """Return the round's update of the tensors that the study trains. See `Round.train`."""
+        learned = self._adopt(model).train(assignment, dataset, loss, collate)
+        weights = layout.load(assignment.model)
+        trained = list_trained(assignment.settings, weights)
+        own_ties = {name: first for name, first in learned.tied.items() if first in learned.difference}
+        if assignment.settings.shares_noise:
+            if group_tied_names(own_ties) != group_tied_names(map_tied_names(assignment.settings, weights)):
+                raise TaskError(
+                    f"{describe_undeclared_ties(own_ties)}, which fedbucket.new_from_model() writes. Nothing was "
+                    "charged or sent"
+                )
+            require_trained([*learned.difference, *own_ties], trained)
+        kept = {own_ties.get(name, name) for name in trained}
+        return replace(learned, difference={name: step for name, step in learned.difference.items() if name in kept})
+
+    def _adopt(self, model: Any) -> "ScriptModel":
+        from fedbucket.learners.neural.script_model import ScriptModel
+
+        if self._model is None or self._model.original != model:
+            self._model = ScriptModel(
+                model, system_normals, system_uniforms, may_hold_global_weights=self.has_exposed_weights
+            )
+        return self._model
+
+
+def load_module(module: Any, content: bytes) -> Any:
+    """Load a global model into a PyTorch module, and return the module. See `GlobalModel.load_into`."""
+    is_builder = inspect.isroutine(module) or isinstance(module, type | partial)
+    if not is_builder and not hasattr(module, "named_modules"):
+        raise TaskError(f"load_into(): expected a torch.nn.Module, got {type(module).__name__}: use weights_like()")
+    from fedbucket.learners.neural.script_model import load_global_model
+
+    return load_global_model(module, content)
+
+
+def describe_module(model: Any, settings: FederationSettings) -> "InitialModel":
+    """Return global model 0 of a module, or of a function that builds one."""
+    from fedbucket.learners.neural.script_model import build_initial_model
+
+    return build_initial_model(model, settings)

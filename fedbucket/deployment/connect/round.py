@@ -1,0 +1,126 @@
+"""An open round, and the three ways in which a script answers it."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from fedbucket.client.privacy.noise import system_uniforms
+from fedbucket.deployment.connect.gradient_function import Gradients
+from fedbucket.deployment.connect.gradients import DEFAULT_BATCH_SIZE, take_step
+from fedbucket.deployment.connect.trees import Arrays
+from fedbucket.deployment.connect.weights import GlobalModel
+from fedbucket.protocol.documents import sha256
+
+if TYPE_CHECKING:
+    from fedbucket.deployment.connect.connection import Connection
+
+
+@dataclass(frozen=True)
+class Round(GlobalModel):
+    """An open round, with the global model to train.
+
+    Attributes:
+        total: the agreed number of rounds.
+    """
+
+    total: int
+    connection: "Connection" = field(repr=False)
+
+    @property
+    def weights(self) -> Arrays:
+        """A new, writable copy of the global model's NumPy arrays, by name."""
+        self.connection.trainer.has_exposed_weights = True
+        return super().weights
+
+    def load_into(self, module: Any) -> Any:
+        """Load the global model into a PyTorch module, for example to evaluate it, and return the module."""
+        if self.connection.settings.protects_examples and hasattr(module, "named_modules"):
+            self.connection.trainer.keep_first(module)
+        self.connection.trainer.has_exposed_weights = True
+        return super().load_into(module)
+
+    def train(
+        self,
+        model: Any,
+        dataset: Any,
+        loss: Callable[[Any, Any], Any] | None = None,
+        *,
+        collate: Callable[[list[Any]], Any] | None = None,
+        metrics: Mapping[str, Any] | None = None,
+    ) -> bool:
+        """Train a copy of a PyTorch model with differential privacy for each example, and upload the update.
+
+        Args:
+            model: a module, or a function that builds one. Training starts from the round's global weights, and does
+                not change the module.
+            dataset: a Dataset of (input, target) pairs or of dicts with "labels", or a tuple (inputs, targets).
+            loss: loss(output, target), the mean over a batch; None for cross entropy.
+            collate: makes a batch from a list of examples, as in a task.
+            metrics: as for `submit`.
+
+        Returns:
+            False, with a warning and without a charge, if the round has closed or already has this site's update.
+
+        Raises:
+            TaskError: the study does not protect examples, or the model or the data do not fit. Nothing was charged.
+
+        Example:
+            round.train(model, dataset, torch.nn.functional.cross_entropy)
+        """
+        learn = partial(self.connection.trainer.train, model, dataset, loss, collate)
+        return self.connection.submit_step(self, learn, metrics)
+
+    def submit_gradients(
+        self,
+        gradients: Gradients,
+        examples: Any,
+        *,
+        like: Any = None,
+        batch_size: int = DEFAULT_BATCH_SIZE,
+        metrics: Mapping[str, Any] | None = None,
+    ) -> bool:
+        """Clip and sum per-example gradients from any framework, and upload the step. Returns and raises as `train`.
+
+        Args:
+            gradients: gradients(weights, batch, seeds) returns each weight's gradients, with one example per row.
+                `batch` has the structure of `examples`, and also holds padding and synthetic examples. `seeds` has one
+                secret uint32 per example, the only source of randomness that the function may use.
+            examples: a tuple or dict of arrays with one example per row.
+            like: nested dicts or lists in whose structure `gradients` takes the weights; None for a flat dict.
+            batch_size: examples per call. It changes only the speed and the memory.
+            metrics: as for `submit`.
+
+        Example:
+            round.submit_gradients(jax.jit(jax.vmap(jax.grad(loss), (None, 0, 0))), (x, y), like=params)
+        """
+        learn = partial(
+            take_step,
+            gradients=gradients,
+            examples=examples,
+            like=like,
+            batch_size=batch_size,
+            uniforms=system_uniforms,
+        )
+        return self.connection.submit_step(self, learn, metrics)
+
+    def submit(self, weights: Mapping[str, Any], *, metrics: Mapping[str, Any] | None = None) -> bool:
+        """Clip the update, add noise, charge the ledger, mask and upload, as far as the study has agreed on these.
+
+        Args:
+            weights: the trained tensors by name, of PyTorch or of any library that NumPy can convert. Dicts may be
+                nested.
+            metrics: numbers by name that describe this round's global model, before training. They are sent, without
+                noise, only if the study has `metrics.share = "open"`.
+
+        Returns:
+            False if the round already had this client's release, which then stands. Nothing is charged twice.
+
+        Raises:
+            RoundClosed: the round has closed in the meantime. Nothing was charged.
+            TaskError: the tensors do not fit the global model, or the study protects examples. Nothing was charged.
+
+        Example:
+            round.submit(model.state_dict())
+        """
+        return self.connection.submit(self.number, sha256(self.content), weights, metrics=metrics)

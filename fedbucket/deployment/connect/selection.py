@@ -1,0 +1,129 @@
+"""Choose the study that a user's own code answers, and build the client that acts for it."""
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from fedbucket.client import consent
+from fedbucket.client.consortium.approvals import find_approval, has_ended, list_approvals
+from fedbucket.client.context import Client
+from fedbucket.deployment.runtime.client_side import deployed, member_of
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import Opening
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.errors import ConsentRefused, NotFound, SettingsError, UpgradeNeeded
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import FederationSettings, read_client
+from fedbucket.protocol.settings.external import EXTERNAL
+from fedbucket.protocol.settings.reading import read_toml
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.wording import some
+
+
+class Participant:
+    """The client of a client.toml, in its stand-alone federations and its consortiums."""
+
+    def __init__(self, path: Path) -> None:
+        self._source, folder = str(path), path.resolve().parent
+        if {"trainer", "client"} <= read_toml(path).keys():
+            problem = (
+                "is the study's federation.toml: expected one site's settings file, as `emulate` or `join` writes it"
+            )
+            raise SettingsError(self._source, [problem])
+        settings = read_client(path)
+        self.client = deployed(settings, folder, folder, self._source, is_function=False, environment=os.environ)
+        self._member = member_of(self.client, folder, self._source) if settings.consortium else None
+
+    def open_parent(self, study: str) -> Store:
+        """Return the parent bucket of a study or a stand-alone federation."""
+        if self._member is not None and keys.consortium_of(study):
+            return self._member.open_parent(study)
+        return self.client.open_parent(consent.agreed(self.client.settings, study))
+
+    def choose_study(self, wanted: str | None) -> str:
+        """Return the full name of the wanted study, or else of the only unfinished one, or else of the last to end.
+
+        Raises:
+            SettingsError: the client has agreed to no such study, or to several.
+        """
+        agreed = list(self._list_agreed())
+        if wanted is None:
+            candidates = list(filter(self._is_external, agreed))
+        else:
+            candidates = [wanted] if wanted in agreed else [name for name in agreed if name.endswith(f".{wanted}")]
+        if not candidates:
+            expected = repr(wanted) if wanted else f'a study with trainer = "{EXTERNAL}"'
+            problem = (
+                f"expected an agreement on, or an approval of, {expected}; it has {some(agreed, 8) or 'none'}. Run "
+                "`fedbucket approve` in a consortium. Tasks and tables are answered by `fedbucket client run`"
+            )
+            raise SettingsError(self._source, [problem])
+        endings = {name: self._find_end_time(name) for name in candidates}
+        unfinished = [name for name, ended in endings.items() if ended is None]
+        if len(unfinished) > 1:
+            raise SettingsError(self._source, [f"takes part in {some(unfinished, 8)}: name the study to answer"])
+        return unfinished[0] if unfinished else max(endings, key=lambda name: endings[name] or 0.0)
+
+    def find_settings(self, study: str) -> FederationSettings | None:
+        """Return a study's settings, or None before they are published; raises ConsentRefused for another trainer."""
+        try:
+            settings = read_settings(self.open_parent(study), study)
+        except NotFound:
+            return None
+        if not settings.is_external:
+            raise ConsentRefused(
+                f'{study} does not have trainer = "{EXTERNAL}", so it takes no weights from your own code: answer it '
+                "with `fedbucket client run`. Nothing was sent"
+            )
+        return settings
+
+    def prepare(self, study: str) -> Client | None:
+        """Relay the decision on a study, and return the client for its rounds; None while it waits for approvals.
+
+        Raises:
+            ConsentRefused: the member has left the study, or it has started without the member.
+        """
+        if self._member is None or keys.consortium_of(study) is None:
+            return self.client
+        from fedbucket.client.consortium import relay  # needs the extra "secure"
+
+        relay.send_heartbeats(self._member)
+        client = relay.prepare_study(self._member, study)
+        if client is not None or exists(self.open_parent(study), str(keys.Finished(study))):
+            return client
+        if find_approval(self._member, study) is None or has_ended(self._member, study):
+            relay.clean_up(self._member)
+            raise ConsentRefused(f"{self._member.id} has left {study}, or its approval has expired; nothing was sent")
+        opening = find(self.client.state, str(keys.Opening(study)), Opening)
+        if opening is not None and self._member.id not in opening.ready:
+            raise ConsentRefused(f"{study} has started without {self._member.id}; nothing was sent")
+        return None
+
+    def close(self, study: str) -> None:
+        """Delete the masking key of a consortium's finished study, and free its reservation."""
+        if self._member is not None and keys.consortium_of(study):
+            from fedbucket.client.consortium import relay
+
+            relay.close_if_finished(self._member, study)
+
+    def _list_agreed(self) -> Iterator[str]:
+        yield from (agreement.federation for agreement in self.client.settings.agreement)
+        if self._member is not None:
+            for membership in self.client.settings.consortium:
+                approvals = list_approvals(self._member, membership.name)
+                yield from (approval.federation for approval in approvals if approval.answer == "ready")
+
+    def _is_external(self, study: str) -> bool:
+        agreement = self.client.settings.agreement_on(study)
+        if agreement is not None:
+            return agreement.task == EXTERNAL
+        with suppress(NotFound, UpgradeNeeded):
+            return read_settings(self.client.state, study).is_external
+        return False
+
+    def _find_end_time(self, study: str) -> float | None:
+        try:
+            return self.open_parent(study).stat(str(keys.Finished(study))).created
+        except NotFound:
+            return None

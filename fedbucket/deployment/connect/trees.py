@@ -1,0 +1,81 @@
+"""Convert between nested dicts or lists of any library's tensors, and NumPy arrays by name.
+
+A nested name joins its keys with "/": `{"Dense_0": {"kernel": …}}` holds the tensor "Dense_0/kernel".
+"""
+
+from collections.abc import Container, Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.protocol.errors import TaskError
+from fedbucket.wording import some
+
+Arrays = dict[str, NDArray[Any]]
+
+
+def flatten_tree(tree: Any, tensor_names: Container[str] = (), prefix: str = "") -> Arrays:
+    """Return the tensors of a tree as arrays by name; raises TaskError.
+
+    Args:
+        tensor_names: names under which a list is one tensor, and not a list of tensors.
+        prefix: the name of `tree` within a larger one, with a final "/".
+    """
+    arrays: Arrays = {}
+    for key, child in _list_children(tree):
+        name = f"{prefix}{key}"
+        if _is_branch(child) and name not in tensor_names:
+            leaves = flatten_tree(child, tensor_names, f"{name}/")
+        else:
+            leaves = {name: _to_array(child, name)}
+        repeated = arrays.keys() & leaves.keys()
+        if repeated:
+            raise TaskError(f"two tensors have the name {min(repeated)!r}: rename one; nothing was sent")
+        arrays |= leaves
+    return arrays
+
+
+def fill_tree(template: Any, arrays: Arrays, prefix: str = "") -> Any:
+    """Return a tree with the structure of `template` and the values of `arrays`; raises TaskError if one is missing."""
+    children = {}
+    for key, child in _list_children(template):
+        name = f"{prefix}{key}"
+        if name in arrays:
+            children[key] = arrays[name]
+        elif _is_branch(child):
+            children[key] = fill_tree(child, arrays, f"{name}/")
+        else:
+            known = some([repr(known_name) for known_name in sorted(arrays)], 6)
+            raise TaskError(f"the global model has no tensor {name!r}. It has {known}; nested keys are joined by '/'")
+    if isinstance(template, Mapping):
+        return children
+    if hasattr(template, "_fields"):  # a named tuple
+        return type(template)(*children.values())
+    return type(template)(children.values())
+
+
+def _is_branch(node: Any) -> bool:
+    return isinstance(node, Mapping | list | tuple)
+
+
+def _list_children(tree: Any) -> list[tuple[Any, Any]]:
+    if not _is_branch(tree):
+        raise TaskError(f"expected tensors by name, in a dict or nested dicts, got {type(tree).__name__}")
+    if isinstance(tree, Mapping):
+        return list(tree.items())
+    return list(enumerate(tree))
+
+
+def _to_array(tensor: Any, name: str) -> NDArray[Any]:
+    is_bfloat16 = "bfloat16" in str(getattr(tensor, "dtype", ""))  # NumPy has no such type
+    try:
+        if hasattr(tensor, "detach"):  # PyTorch
+            tensor = tensor.detach().cpu()
+            if is_bfloat16:
+                tensor = tensor.float()
+            return np.asarray(tensor.numpy())
+        array = np.asarray(tensor)
+    except (TypeError, ValueError, RuntimeError) as error:
+        raise TaskError(f"tensor {name!r}: expected a dense array ({error}); nothing was sent") from error
+    return array.astype(np.float32) if is_bfloat16 else array

@@ -1,0 +1,213 @@
+"""Convert between a user's tensors and the weights of a round. PyTorch is needed only to return its tensors."""
+
+import logging
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from zipfile import ZipFile
+
+import numpy as np
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.update import Learned
+from fedbucket.deployment.connect.agreement import describe_undeclared_ties
+from fedbucket.deployment.connect.pytorch import load_module
+from fedbucket.deployment.connect.trees import Arrays as Arrays
+from fedbucket.deployment.connect.trees import fill_tree, flatten_tree
+from fedbucket.files import replacing
+from fedbucket.learners.tasks.tensor_roles import find_shared_memory, map_tied_names
+from fedbucket.learners.tasks.weight_file import LazyTensors
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.weights import layout
+from fedbucket.wording import some
+
+log = logging.getLogger(__name__)
+
+_MAX_LISTED = 8  # tensors in a message
+_WRAPPERS = ("module.", "_orig_mod.")  # the prefixes of DistributedDataParallel and torch.compile
+
+
+@dataclass(frozen=True)
+class GlobalModel:
+    """One global model of a federation.
+
+    Attributes:
+        number: from 0, the initial weights. Round `number` starts from it.
+    """
+
+    number: int
+    content: bytes = field(repr=False)
+
+    @property
+    def weights(self) -> Arrays:
+        """A new, writable copy of its NumPy arrays, by name. Look them up by name: the order is not the model's."""
+        return {name: array.copy() for name, array in layout.load(self.content).items()}
+
+    def weights_like(self, template: Any) -> Any:
+        """Return its arrays in the structure of `template`, such as the nested parameters of a JAX model.
+
+        Example:
+            params = client.final_model().weights_like(params)
+        """
+        return fill_tree(template, self.weights)
+
+    def load_into(self, module: Any) -> Any:
+        """Load it into a PyTorch module, and return that. It keeps its frozen base, and gets the study's normalisation.
+
+        Args:
+            module: a module, or a function that builds one. A Keras model needs the function.
+
+        Example:
+            client.final_model().load_into(model)
+        """
+        return load_module(module, self.content)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a new copy of its PyTorch tensors, on the CPU, for `load_state_dict`."""
+        import torch
+
+        return {name: torch.from_numpy(array) for name, array in self.weights.items()}
+
+    def save(self, path: str | Path) -> None:
+        """Write it as a NumPy archive if `path` ends in .npz, and otherwise as a safetensors file."""
+        with replacing(Path(path)) as draft:
+            if Path(path).suffix.lower() != ".npz":
+                draft.write_bytes(self.content)
+                return
+            with ZipFile(draft, "w") as archive:  # numpy.savez reserves some names for its own arguments
+                for name, array in layout.load(self.content).items():
+                    with archive.open(f"{name}.npy", "w", force_zip64=True) as file:
+                        np.save(file, array, allow_pickle=False)
+
+
+def refuse_finished_weights(settings: FederationSettings) -> None:
+    """Raise TaskError in a study that protects examples, whose mechanisms rely on clipping during training."""
+    if settings.protects_examples:
+        raise TaskError(
+            f"{settings.name} protects single examples, whose effect on finished weights nothing bounds: call "
+            "round.train() or round.submit_gradients() from Python instead. Nothing was charged or sent"
+        )
+
+
+def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
+    """Return trained tensors as the update of a round, before clipping and noise.
+
+    Under differential privacy only names, shapes and types can make this raise, and never a value.
+
+    Raises:
+        TaskError: the floating-point tensors are not those of the global model or, without privacy, are not finite.
+    """
+    settings = assignment.settings
+    refuse_finished_weights(settings)
+    before = {name: array for name, array in layout.load(assignment.model).items() if array.dtype.kind == "f"}
+    tied = map_tied_names(settings, before)
+    if isinstance(tensors, LazyTensors):
+        tensors = _read_expected(tensors, before, tied)
+    after = _fill_tied_names(_select_floating(tensors, before), tied)
+    if settings.guarantee is not None:
+        _warn_of_undeclared_ties(after, tied)
+    _require_same_tensors(after, before)
+    with np.errstate(all="ignore"):  # the mechanism replaces an update that is not finite by zero
+        after = {name: after[name].astype(array.dtype, copy=False) for name, array in before.items()}
+        _check_values(after, before, is_private=assignment.mechanism is not None)
+        if assignment.mechanism is None and settings.secure_aggregation is None:
+            return Learned({}, weights=after)
+        distinct = [name for name in before if name not in tied]
+        difference = {name: np.asarray(np.subtract(after[name], before[name], dtype=np.float64)) for name in distinct}
+        if settings.guarantee is not None:
+            _warn_of_clipping(difference, settings.guarantee.clip_norm)
+    return Learned(difference, tied=tied)
+
+
+def _read_expected(file: LazyTensors, expected: Arrays, tied: Mapping[str, str]) -> Arrays:
+    """Return the global model's tensors from a file, once its headers fit. A small archive can expand to any size."""
+    outline = _select_floating(file.outline, expected)
+    _require_same_tensors(_fill_tied_names(outline, tied), expected)
+    try:
+        return {name: file[name] for name in outline}
+    except InvalidTensorFile as error:
+        raise TaskError(f"the weight file cannot be read: {error}. Nothing was charged or sent") from error
+
+
+def _fill_tied_names(arrays: Arrays, tied: Mapping[str, str]) -> Arrays:
+    """Return the arrays with a tied weight under all of its names, if it is there under any."""
+    filled = dict(arrays)
+    for name, first_name in tied.items():
+        if name in filled:
+            filled.setdefault(first_name, filled[name])
+    for name, first_name in tied.items():
+        if first_name in filled:
+            filled.setdefault(name, filled[first_name])
+    return filled
+
+
+def _select_floating(tensors: Mapping[str, Any], expected: Arrays) -> Arrays:
+    """Return the floating-point tensors as NumPy arrays, without counters and other entries."""
+    if not isinstance(tensors, Mapping):
+        raise TaskError(
+            f"expected tensors by name, such as model.state_dict(), got {type(tensors).__name__}; nothing was sent"
+        )
+    if expected.keys() <= tensors.keys():  # the weights are flat, so a dict among them is other state
+        tensors = {name: value for name, value in tensors.items() if not isinstance(value, Mapping)}
+    return {name: array for name, array in flatten_tree(tensors, expected).items() if array.dtype.kind == "f"}
+
+
+def _warn_of_undeclared_ties(after: Arrays, declared: Mapping[str, str]) -> None:
+    """Warn of tensors that share their memory. Only the settings may tie them, because all sites must do so alike."""
+    own_ties = find_shared_memory(after)
+    for name, first_name in own_ties.items():
+        if declared.get(name, name) != declared.get(first_name, first_name):
+            log.warning("warning: %s. Here each name gets its own noise", describe_undeclared_ties(own_ties))
+            return
+
+
+def _warn_of_clipping(difference: Arrays, clip_norm: float) -> None:
+    """Tell the site, and nobody else, how much of its update the mechanism will keep."""
+    norm = math.hypot(*(float(np.linalg.norm(tensor.ravel())) for tensor in difference.values()))
+    if clip_norm < norm < math.inf:
+        log.warning(
+            "warning: the update has a norm of %.3g, and is clipped to %g (privacy.clip_norm). Train less per round, "
+            "or agree on a larger clip norm, which adds more noise",
+            norm,
+            clip_norm,
+        )
+
+
+def _require_same_tensors(submitted: Arrays, expected: Arrays) -> None:
+    differences = list(_list_differences(submitted, expected))
+    if not differences:
+        return
+    lines = differences[:_MAX_LISTED]
+    if len(differences) > _MAX_LISTED:
+        lines.append(f"and {len(differences) - _MAX_LISTED} more")
+    remedy = "Submit exactly the global model's floating-point tensors, by name. Nested keys are joined by '/'."
+    if submitted and all(name.startswith(_WRAPPERS) for name in submitted):
+        remedy = "Submit the state_dict() of the model itself, not of its DistributedDataParallel or compiled wrapper."
+    listing = "\n  ".join(["the weights do not fit the global model:", *lines])
+    raise TaskError(f"{listing}\n{remedy} Nothing was charged or sent.")
+
+
+def _list_differences(submitted: Arrays, expected: Arrays) -> Iterator[str]:
+    for name in sorted(submitted.keys() | expected.keys()):
+        if name not in submitted:
+            yield f"{name!r} is missing, or is not a floating-point tensor"
+        elif name not in expected:
+            yield f"{name!r} is not a floating-point tensor of the global model"
+        elif submitted[name].shape != expected[name].shape:
+            yield f"{name!r} has shape {submitted[name].shape}, expected {expected[name].shape}"
+
+
+def _check_values(after: Arrays, before: Arrays, is_private: bool) -> None:
+    not_finite = some([repr(name) for name, array in after.items() if not np.isfinite(array).all()])
+    if not_finite and not is_private:
+        raise TaskError(
+            f"expected finite weights, got NaN or infinity in {not_finite}: check the data and the learning rate, and "
+            "submit again. Nothing was sent"
+        )
+    if not_finite:
+        log.warning("warning: NaN or infinity in %s. The round is charged, and only noise is uploaded", not_finite)
+    elif all(np.array_equal(after[name], array) for name, array in before.items()):
+        log.warning("warning: the submitted weights equal the global model, so they add no training")

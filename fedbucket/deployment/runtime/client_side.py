@@ -1,0 +1,231 @@
+"""Build a working client from its client.toml, for cloud functions, cloud jobs and the client's own machines.
+
+This module does not import torch, which is loaded only when a PyTorch task is trained.
+"""
+
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import cache, partial
+from importlib.util import find_spec
+from pathlib import Path
+from types import MappingProxyType
+from typing import TYPE_CHECKING
+
+from fedbucket.client import rounds
+from fedbucket.client.checkpoints import pace_of_function, pace_of_machine
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.tasks import list_approvable_files
+from fedbucket.client.device import check_device
+from fedbucket.client.doctor_probe import make_responder
+from fedbucket.client.privacy.noise import system_normals
+from fedbucket.client.private_state import open_state
+from fedbucket.client.rounds import Client
+from fedbucket.deployment.runtime.readiness import check_header
+from fedbucket.deployment.runtime.sites import SiteUpdates, has_encoder_libraries, load_encoder
+from fedbucket.deployment.runtime.table_copies import delete_unused_copies
+from fedbucket.learners.kinds import task_needs_torch
+from fedbucket.learners.ranks import Ranks
+from fedbucket.learners.site import SiteAccess
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.probing import ProbeResponder
+from fedbucket.protocol.settings import Agreement, ClientSettings, client_from_environment
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.triggers.dispatch import Side
+from fedbucket.protocol.triggers.events import ObjectCreated
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+_NOTHING: Mapping[str, str] = MappingProxyType({})
+
+
+def deployed(
+    settings: ClientSettings,
+    folder: Path,
+    data: Path,
+    source: str,
+    *,
+    is_function: bool = True,
+    environment: Mapping[str, str] = _NOTHING,
+    ranks: Ranks | None = None,
+) -> Client:
+    """Return the client of `settings`, with its buckets.
+
+    Args:
+        folder: the base of relative paths in the settings.
+        data: the local folder for data downloaded from a bucket.
+        source: the name of the settings in error messages.
+        is_function: whether the client runs in a cloud function, and so must pause before it is killed at its time
+            limit.
+        environment: the environment variables, in which a cloud's secret manager may provide private keys.
+        ranks: the other processes of a job under torchrun.
+
+    Raises:
+        SettingsError: there is no `state`, or no such device.
+    """
+    if settings.state is None:
+        raise SettingsError(
+            source, ['state: is missing: a bucket for private state, such as "file:///var/lib/fedbucket"']
+        )
+    check_device(settings.device, source)
+    opened = cache(lambda url: open_store(url, settings.identity))
+    pace = pace_of_function if is_function else pace_of_machine
+    state = open_state(settings.state, settings.identity)
+    access = SiteAccess(settings, folder, data, is_deployed=True, state=state, ranks=ranks, is_function=is_function)
+    return Client(
+        settings=settings,
+        open_parent=lambda agreement: opened(parent_url(agreement, source)),
+        inbox=opened(settings.inbox) if settings.inbox is not None else None,
+        state=state,
+        learn=SiteUpdates(access),
+        normals=system_normals,
+        time_limit=settings.time_limit,
+        pace=pace(time.monotonic, settings.time_limit),
+        open_key=partial(open_key, folder, environment),
+        erasable_state=None if is_function else state,
+    )
+
+
+def member_of(client: Client, folder: Path, source: str, data: Path | None = None) -> Member:
+    """Return `client` as a consortium member, with its approval and key stores. Arguments as for `deployed`."""
+    settings = client.settings
+    if settings.approvals is None or settings.masking_keys is None:
+        missing = "approvals" if settings.approvals is None else "masking_keys"
+        raise SettingsError(source, [f"{missing}: is missing: a member of a consortium needs a bucket for it"])
+    if len({url.rstrip("/") for url in (settings.state or "", settings.approvals, settings.masking_keys)}) < 3:
+        raise SettingsError(source, ["state, approvals and masking_keys: expected three different buckets"])
+    is_function = isinstance(client.learn, SiteUpdates) and client.learn.is_function
+    return Member(
+        client=client,
+        approvals=open_store(settings.approvals, settings.identity),
+        masking_keys=open_state(settings.masking_keys, settings.identity),
+        clock=time.time,
+        folder=folder,
+        list_tasks=partial(list_approvable_files, folder),
+        has_torch=find_spec("torch") is not None,
+        has_encoders=has_encoder_libraries(),
+        is_array_task=lambda task: not task_needs_torch(folder / task),
+        load_encoder=partial(load_encoder, SiteAccess(settings, folder)),
+        check_header=partial(check_header, settings, folder, data, is_function=is_function),
+    )
+
+
+def side(environment: Mapping[str, str], folder: Path, data: Path) -> Side:
+    """Return the handlers of a client's functions, configured by FEDBUCKET_CLIENT; raises SettingsError.
+
+    Args:
+        folder: the function's folder, which holds its entry point and the task.
+        data: the local folder for data downloaded from a bucket.
+    """
+    settings = client_from_environment(environment)
+    client = deployed(settings, folder, data, "FEDBUCKET_CLIENT", environment=environment)
+    on_timer = replace(client, pace=pace_of_function(time.monotonic, settings.time_limit, settings.timer_limit))
+    return _side(
+        client, on_timer, make_responder(client, time.time, environment, folder), folder, data, lambda *_: None
+    )
+
+
+def job(
+    environment: Mapping[str, str],
+    folder: Path,
+    data: Path,
+    is_shutting_down: Callable[[], bool],
+    observe: rounds.Observer = lambda *_: None,
+    ranks: Ranks | None = None,
+    on_ready: Callable[[], None] = lambda: None,
+) -> Side:
+    """Return the handlers of a cloud job, which sweeps like the functions' timer but has no time limit.
+
+    If queue messages start the job, the queue in FEDBUCKET_QUEUE_URL is emptied first: a message only signals that
+    there is work to look for. Messages that arrive later are left for the next execution.
+
+    Args:
+        folder: the folder that holds the task.
+        data: as for `side`.
+        is_shutting_down: as in `Pace`.
+        on_ready: called when the member has just answered "ready" to a study.
+
+    Raises:
+        SettingsError: as for `side`.
+        StoreError: the messages could not be removed.
+    """
+    if queue := environment.get("FEDBUCKET_QUEUE_URL"):
+        from fedbucket.protocol.stores.azure import clear_queue  # imported lazily: only Azure has this queue
+
+        clear_queue(queue)
+    settings = client_from_environment(environment)
+    client = deployed(
+        settings, folder, data, "FEDBUCKET_CLIENT", is_function=False, environment=environment, ranks=ranks
+    )
+    client = replace(client, pace=replace(client.pace, is_shutting_down=is_shutting_down), erasable_state=None)
+    own = replace(
+        make_responder(client, time.time, environment, folder),
+        polled_by="event" if queue else "timer",
+        by_schedule="CLOUD_RUN_JOB" in environment,  # on Google Cloud, only a schedule starts a job
+    )
+    return _side(client, client, own, folder, data, observe, on_ready)
+
+
+def _side(
+    client: Client,
+    on_timer: Client,
+    own: ProbeResponder,
+    folder: Path,
+    data: Path,
+    observe: rounds.Observer,
+    on_ready: Callable[[], None] = lambda: None,
+) -> Side:
+    if client.settings.consortium:
+        from fedbucket.client.consortium import relay  # stand-alone federations may lack the extra "secure"
+
+        member = member_of(client, folder, "FEDBUCKET_CLIENT", data)
+        handlers = Side(
+            client=client.settings.id,
+            bucket=client.settings.inbox,
+            handle=partial(relay.handle, member),
+            sweep=lambda _: relay.sweep(replace(member, client=on_timer), observe, on_ready),
+            responder=own,
+            send_heartbeats=partial(relay.send_heartbeats, member),
+        )
+        return _with_clean_up(handlers, partial(delete_unused_copies, client, member, data))
+    handlers = Side(
+        client=client.settings.id,
+        bucket=client.settings.inbox,
+        handle=lambda event: rounds.handle(client, event),
+        sweep=lambda _: rounds.sweep(on_timer, observe),
+        responder=own,
+    )
+    return _with_clean_up(handlers, partial(delete_unused_copies, client, None, data))
+
+
+def _with_clean_up(handlers: Side, clean_up: Callable[[], None]) -> Side:
+    """Clean up in both handlers, because events and the timer may run on different instances."""
+
+    def handle(event: ObjectCreated) -> None:
+        if not isinstance(keys.parse(event.key), keys.UnmaskTicket):  # unmasking reads no table
+            clean_up()  # first: it makes room for this study's table
+        handlers.handle(event)
+
+    def sweep(firing: str) -> None:
+        try:
+            handlers.sweep(firing)
+        finally:
+            clean_up()  # last: the sweep closes the studies that have ended
+
+    return replace(handlers, handle=handle, sweep=sweep)
+
+
+def open_key(folder: Path, environment: Mapping[str, str], agreement: Agreement) -> "X25519PrivateKey":
+    """Return the private key that an agreement names; raises SettingsError."""
+    from fedbucket.client.masking.private_key import read_key  # imported lazily: needs the extra "secure"
+
+    return read_key(agreement, folder, environment)
+
+
+def parent_url(agreement: Agreement, source: str) -> str:
+    """Return an agreement's parent URL; raises SettingsError, naming the settings `source`, if it has none."""
+    if agreement.parent is None:
+        raise SettingsError(source, [f"agreement on {agreement.federation}: parent: is missing: its bucket"])
+    return agreement.parent

@@ -1,0 +1,97 @@
+"""How long one execution of a container job keeps polling.
+
+An execution polls at most until the next scheduled one starts, so they do not pile up. After an answer it waits long
+enough to meet another member's job on the default schedule, whatever the offset between the two.
+"""
+
+from collections.abc import Callable, Mapping
+from math import ceil, inf
+
+from fedbucket.client import round_status
+from fedbucket.client.attempts import has_failed
+from fedbucket.client.context import Client
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import SettingsError, TaskError
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.settings import Agreement
+from fedbucket.protocol.stores import exists
+
+SHORT_WAIT = 180
+"""Seconds to wait for the first step of a running study, and for any step where tickets start executions."""
+LONG_WAIT = 1800
+"""Seconds to wait for the next step after an answer: the interval of the default schedule."""
+LONGEST_PAUSE = 15
+"""Seconds between two polls, at most."""
+
+_LIMIT = "FEDBUCKET_POLL_SECONDS"
+
+
+class JobPolling:
+    """Repeats a job's sweep while a study progresses. Raises SettingsError for an invalid FEDBUCKET_POLL_SECONDS."""
+
+    def __init__(
+        self, environment: Mapping[str, str], clock: Callable[[], float], sleep: Callable[[float], None]
+    ) -> None:
+        is_in_cloud = "CLOUD_RUN_JOB" in environment or "CONTAINER_APP_JOB_NAME" in environment
+        limit = environment.get(_LIMIT, str(LONG_WAIT if is_in_cloud else 0))
+        if not limit.isdecimal():
+            raise SettingsError(_LIMIT, [f"expected whole seconds, such as {LONG_WAIT}, got {limit!r}"])
+        self._clock, self._sleep = clock, sleep
+        self._wait_after_answer = SHORT_WAIT if environment.get("FEDBUCKET_QUEUE_URL") else LONG_WAIT
+        self._active_at = clock()
+        self._ends_at = self._active_at + int(limit)
+        self._wait = SHORT_WAIT
+        self._start_expected_until = -inf
+        self._is_running = False
+
+    def observe(self, client: Client, agreement: Agreement, has_answered: bool) -> None:
+        """Note the outcome of one federation's sweep; raises TaskError while a failed round waits for its retry."""
+        if has_answered:
+            self._active_at, self._wait = self._clock(), self._wait_after_answer
+            self._is_running = True
+            self._start_expected_until = -inf
+            return
+        parent, name = client.open_parent(agreement), agreement.federation
+        round_ = None if exists(parent, str(keys.Finished(name))) else newest_model(parent, name)
+        if round_ is None:
+            return
+        self._is_running = True
+        if has_failed(client.state, name, round_) and not round_status.has_answered(client, parent, name, round_):
+            raise TaskError(f"{name}: round {round_} has failed and is still unanswered: fix the error logged earlier")
+
+    def expect_start(self) -> None:
+        """Note that the member has just answered "ready". If it was the last to do so, the first round follows."""
+        self._active_at = self._clock()
+        self._start_expected_until = self._active_at + SHORT_WAIT
+
+    def run(self, sweep: Callable[[], None], is_shutting_down: Callable[[], bool]) -> None:
+        """Call `sweep`, which reports to `observe`, at least once.
+
+        Raises:
+            ExceptionGroup: the latest failures of single studies, once the other studies need no more polling.
+                Any other error of `sweep` ends the execution at once.
+        """
+        failures = None
+        while True:
+            self._is_running = False
+            try:
+                sweep()
+            except ExceptionGroup as group:
+                failures = group
+            if not self._wait_for_next_poll(is_shutting_down):
+                break
+        if failures is not None:
+            raise failures
+
+    def _wait_for_next_poll(self, is_shutting_down: Callable[[], bool]) -> bool:
+        """Sleep until the next poll; return False if the execution ends instead."""
+        now = self._clock()
+        pause = min(LONGEST_PAUSE, ceil(1 + (now - self._active_at) / 4))
+        waits_until = self._active_at + self._wait if self._is_running else self._start_expected_until
+        if now + pause > min(self._ends_at, waits_until):
+            return False
+        for _ in range(pause):
+            self._sleep(1)
+            if is_shutting_down():
+                return False
+        return True

@@ -1,0 +1,75 @@
+"""The check of a member's table before it answers "ready". The parent sees the outcome, so no cell is parsed."""
+
+import os
+from pathlib import Path
+
+from fedbucket.client.blocks import choose_engine
+from fedbucket.client.bucket_images import DigestCache, locate_images
+from fedbucket.client.data import choose_download_scratch, client_source
+from fedbucket.client.table_choice import select_table
+from fedbucket.files import private_scratch
+from fedbucket.learners.sums.scale import find_block_obstacle, judge_size
+from fedbucket.protocol.errors import ClusterError, LimitExceeded, NotFound, TaskError
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, Table
+from fedbucket.tables.blocks.plan import RowPlan
+from fedbucket.tables.blocks.scratch import require_space, scratch_root, temporary_folder
+from fedbucket.tables.blocks.size import count_rows, is_large
+from fedbucket.tables.formats.image_folders import find_manifest
+from fedbucket.tables.formats.reading import describe_missing, read_column_names
+from fedbucket.tables.formats.sources import require_header
+
+
+def check_header(
+    client: ClientSettings, folder: Path, cache: Path | None, settings: FederationSettings, is_function: bool = False
+) -> None:
+    """Raise TaskError unless the study's table exists, has the agreed columns, and is within the limits of size.
+
+    Args:
+        cache: where a table from a bucket stays for the rounds; None deletes the copy at once.
+    """
+    if settings.table is None:
+        return
+    own = select_table(client, settings)
+    try:
+        with private_scratch(choose_download_scratch(own)) as scratch:
+            _check_table(own, folder, cache or scratch, settings, settings.table, is_function)
+    except (LimitExceeded, ClusterError) as error:
+        raise TaskError(f"{own.id} is not ready for {settings.name}, and was not charged: {error}") from error
+    except (NotFound, TaskError) as error:
+        raise TaskError(
+            f"{own.id} is not ready for {settings.name}, because it cannot use its table {own.data}: {error}. It was "
+            "not charged. Restore the table, or leave the study with `fedbucket withdraw`"
+        ) from error
+
+
+def _check_table(
+    own: ClientSettings, folder: Path, cache: Path, settings: FederationSettings, table: Table, is_function: bool
+) -> None:
+    if table.encoder is not None and table.encoder.reads == "image":
+        source = locate_images(folder, own, cache, DigestCache(None, settings.name), lambda *_: None)
+        if Path(source).is_dir() and find_manifest(Path(source)) is None:
+            return  # there is no header, and each file is a row
+    else:
+        source = client_source(folder, own, cache)
+    has_own_task = settings.study is not None and settings.study.task_sha256 is not None
+    if has_own_task and not os.path.exists(source):  # noqa: PTH110 - it accepts text that is too long for a path
+        return  # the task may interpret any text
+    if table.version != 1:
+        require_header(source, table.read_columns)
+        if settings.uses_sums:
+            _check_size(source, own, folder, settings, table, is_function)
+        return
+    names = read_column_names(Path(source))
+    missing = [name for name in table.read_columns if name not in names]
+    if missing:
+        raise TaskError(describe_missing(missing, names))
+
+
+def _check_size(
+    source: str, own: ClientSettings, folder: Path, settings: FederationSettings, table: Table, is_function: bool
+) -> None:
+    judge_size(source, settings, own, is_function)
+    if find_block_obstacle(settings, own, is_function) is None and is_large(source, len(table.read_columns)):
+        choose_engine(own, folder)
+        with temporary_folder(root := scratch_root(own.scratch)):
+            require_space(root, RowPlan(table).disk_per_row * count_rows(source))

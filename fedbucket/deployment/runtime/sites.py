@@ -1,0 +1,97 @@
+"""Opens a client's site for the model of a federation."""
+
+import logging
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.consent import agreed
+from fedbucket.client.update import Learned
+from fedbucket.learners.built_in import task_file
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.site import Site, SiteAccess
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import FederationSettings
+
+log = logging.getLogger(__name__)
+
+_RANK_ZERO_ALONE = (
+    "%s: rank 0 computes this study alone, and the other ranks wait. They divide only PyTorch rounds with "
+    'privacy.unit = "example": DP-SGD, or one full-batch step'
+)
+
+
+def has_encoder_libraries() -> bool:
+    """Return whether the libraries that a pretrained encoder needs besides PyTorch are installed."""
+    return all(find_spec(library) is not None for library in ("transformers", "PIL"))
+
+
+def open_site(settings: FederationSettings, access: SiteAccess, task: Path | None) -> Site[Any]:
+    """Return the site for a task's file, or for a built-in model. Only a kind that needs torch imports it.
+
+    Raises:
+        TaskError: the task does not fit the model, or torch is needed and not installed.
+    """
+    kind = kind_of(settings, task)
+    if kind.needs_torch and not settings.uses_sums and find_spec("torch") is None:
+        if task is not None and not task.exists():
+            raise TaskError(f"{task}: no such file; expected the task that the agreement names")
+        raise TaskError(
+            f"{task.name if task else settings.name} trains with PyTorch, which is not installed here: install "
+            "'fedbucket[client]', or build the function with `fedbucket package --task` instead of --tables"
+        )
+    return kind.open_site(access)
+
+
+def load_encoder(access: SiteAccess, settings: FederationSettings) -> None:
+    """Load and check a study's pretrained encoder, without reading any data; raises TaskError."""
+    try:
+        open_site(settings, access, None).load_pretrained()
+    except TaskError as error:
+        raise TaskError(
+            f"{access.client.id} is not ready for {settings.name}, because it cannot load the encoder: {error}. Nobody "
+            "was charged. Fix that, or leave the study with `fedbucket withdraw`"
+        ) from error
+
+
+def open_agreed_site(settings: FederationSettings, access: SiteAccess) -> Site[Any]:
+    """Return the site for the task in the client's agreement; raises ConsentRefused if there is none."""
+    return open_site(settings, access, task_file(access.folder, agreed(access.client, settings.name).task))
+
+
+class SiteUpdates:
+    """A deployed client's `Learn`. The site of the latest federation stays open, with its task and its rows."""
+
+    def __init__(self, access: SiteAccess) -> None:
+        self._access = access
+        self._sites: dict[tuple[str, Path], Site[Any]] = {}
+
+    def __call__(self, assignment: Assignment, /) -> Learned:
+        task = task_file(self._access.folder, assignment.agreement.task)
+        key, client = (assignment.settings.sha256, task), assignment.client or self._access.client
+        site = self._sites.get(key)  # a concurrent call for another study may replace the dict
+        if site is None or site.access.client != client:
+            site = open_site(assignment.settings, replace(self._access, client=client), task)
+            self._sites = {key: site}
+            if self._access.ranks is not None and not site.uses_ranks:
+                log.warning(_RANK_ZERO_ALONE, assignment.settings.name)
+        try:
+            return site.update(assignment)
+        except TaskError:
+            self._sites = {}  # the task's file may be fixed before the next attempt
+            raise
+
+    @property
+    def is_function(self) -> bool:
+        """Whether the client runs in a cloud function."""
+        return self._access.is_function
+
+    def close_study(self, name: str) -> None:
+        """Free the rows of a study."""
+        self._sites = {key: site for key, site in self._sites.items() if site.settings.name != name}
+
+    def close_sites(self, data: str) -> None:
+        """Free the rows that were read from `data`."""
+        self._sites = {key: site for key, site in self._sites.items() if site.access.client.data != data}

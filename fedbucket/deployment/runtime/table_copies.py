@@ -1,0 +1,91 @@
+"""Deletes a warm instance's copies of tables that no running study uses. They hold raw rows, and take up memory."""
+
+import logging
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fedbucket.client.blocks import ClientBlocks, close_clusters
+from fedbucket.client.context import Client
+from fedbucket.client.data import list_copies
+from fedbucket.client.table_choice import select_table
+from fedbucket.deployment.runtime.sites import SiteUpdates
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import list_studies
+from fedbucket.protocol.errors import ConsentRefused, FedbucketError, UpgradeNeeded
+from fedbucket.protocol.stores import exists
+
+if TYPE_CHECKING:
+    from fedbucket.client.consortium.member import Member
+
+log = logging.getLogger(__name__)
+
+
+def delete_unused_copies(client: Client, member: "Member | None", cache: Path) -> None:
+    """Delete the unused copies in `cache`, and their parsed rows. A failure is logged, and holds up no round."""
+    settings = client.settings
+    delete_unused_blocks(client, member)
+    try:
+        # Listed first, so that a copy which a concurrent call makes for a new study stays.
+        copies = {
+            each.data: list_copies(each.data, cache, settings.identity) for each in settings.list_tables().values()
+        }
+        if not any(copies.values()):
+            return
+        used = set(_list_tables_of_studies(member)) if member else set()
+        if any(
+            not exists(client.open_parent(each), str(keys.Finished(each.federation))) for each in settings.agreement
+        ):
+            used.add(settings.data)
+        for data in copies.keys() - used:
+            if isinstance(client.learn, SiteUpdates):
+                client.learn.close_sites(data)
+            for copy in copies[data]:
+                with suppress(FileNotFoundError):  # another process is deleting it
+                    shutil.rmtree(copy)
+    except (FedbucketError, OSError) as error:
+        log.warning("could not delete unused copies of tables; the next call tries again: %s", error)
+
+
+def delete_unused_blocks(client: Client, member: "Member | None") -> None:
+    """Delete the blocks of studies that have ended or were left, and those of crashed processes."""
+    blocks = ClientBlocks(client.settings)
+    for study in blocks.list_studies():
+        try:
+            if not _is_running(client, member, study):
+                if isinstance(client.learn, SiteUpdates):
+                    client.learn.close_study(study)
+                blocks.delete(study)
+                close_clusters()
+        except (FedbucketError, OSError) as error:
+            log.warning("%s: could not check or delete its blocks; the next call tries again: %s", study, error)
+
+
+def _is_running(client: Client, member: "Member | None", study: str) -> bool:
+    agreement = client.settings.agreement_on(study)
+    if agreement is not None:
+        return not exists(client.open_parent(agreement), str(keys.Finished(study)))
+    if member is None or client.settings.membership_of(keys.consortium_of(study)) is None:
+        return False
+    from fedbucket.client.consortium.approvals import has_ended  # needs the extra "secure"
+
+    return not has_ended(member, study)
+
+
+def _list_tables_of_studies(member: "Member") -> Iterator[str]:
+    """Yield the `data` of each study whose approval is in force."""
+    from fedbucket.client.consortium.approvals import (
+        drop_closed_studies,
+        find_approval,
+        has_ended,
+    )  # these need the extra "secure"
+    from fedbucket.client.consortium.copies import read_copied_proposal
+
+    for membership in member.client.settings.consortium:
+        studies = list_studies(member.state, membership.name)
+        for study in drop_closed_studies(member, membership.name, studies):
+            if not has_ended(member, study) and find_approval(member, study) is not None:
+                with suppress(ConsentRefused, UpgradeNeeded):  # such a study reads no table
+                    yield select_table(member.client.settings, read_copied_proposal(member, study)).data

@@ -1,0 +1,130 @@
+"""A client's job under torchrun: where its ranks may connect, and which code they may run. torch is imported on demand.
+
+The ranks' traffic has no noise and no encryption. gloo listens on the address of the host's name by default, and
+torchrun's TCP store on every interface, without authentication. So ranks on one machine bind to loopback, and exchange
+their addresses in a private file.
+"""
+
+import logging
+import os
+import sys
+from collections.abc import Mapping, MutableMapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fedbucket.client import consent
+from fedbucket.client.consortium.approvals import Approval
+from fedbucket.client.consortium.tasks import Installed, find_task, list_approvable_files
+from fedbucket.client.privacy.noise import system_uniforms
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.errors import ConsentRefused, SettingsError
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.settings.client import Torchrun
+from fedbucket.protocol.stores import exists, open_store
+
+if TYPE_CHECKING:
+    from fedbucket.learners.neural.distributed.rank_group import RankGroup
+
+log = logging.getLogger(__name__)
+
+_LOOPBACK = "lo0" if sys.platform == "darwin" else "lo"
+_SEVERAL_MACHINES = (
+    "torchrun.trusted_network: the ranks are on several machines, and would exchange gradients without noise or "
+    "encryption. Use one machine (--nnodes 1) or, if only your site can read and reach that network, set "
+    "`trusted_network = true` under [torchrun] in client.toml"
+)
+_OPEN_STORE = (
+    "torchrun's own store listens on all interfaces, without authentication. The ranks do not use it, but whoever "
+    "reaches it can attack torchrun. To close it, set TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 and start torchrun with "
+    "--rdzv-backend c10d --rdzv-conf store_type=file, instead of --standalone"
+)
+
+
+@dataclass(frozen=True)
+class Launch:
+    """This process's place among all ranks, and among those of its machine."""
+
+    rank: int
+    size: int
+    local_rank: int
+    local_size: int
+
+
+def find_launch(environment: Mapping[str, str]) -> Launch | None:
+    """Return what torchrun's variables say; None for a single process. Raises SettingsError for invalid ones."""
+    if "RANK" not in environment or environment.get("WORLD_SIZE", "1") == "1":
+        return None
+    names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
+    for name in names:
+        if not environment.get(name, "").isdecimal():
+            raise SettingsError(name, ["expected a whole number: start the ranks with torchrun, or unset WORLD_SIZE"])
+    return Launch(*(int(environment[name]) for name in names))
+
+
+def choose_rendezvous(launch: Launch, settings: Torchrun, environment: Mapping[str, str]) -> Path | None:
+    """Return the file in which ranks on one machine meet; None for torchrun's store, on a trusted network.
+
+    Raises:
+        SettingsError: the ranks would leave loopback, or meet in a folder that other users can change.
+    """
+    if launch.local_size != launch.size:
+        if not settings.trusted_network:
+            raise SettingsError("FEDBUCKET_CLIENT", [_SEVERAL_MACHINES])
+        return None
+    folders = Path(environment.get("TORCHELASTIC_ERROR_FILE", "")).parents  # RUN/attempt_N/RANK/error.json
+    if len(folders) < 3 or not _is_private(folders[2]):
+        problem = "expected torchrun's private log folder: start the ranks with torchrun, without --log-dir /dev/null"
+        raise SettingsError("TORCHELASTIC_ERROR_FILE", [problem])
+    return folders[1] / "fedbucket-ranks"
+
+
+def _is_private(folder: Path) -> bool:
+    return folder.is_dir() and folder.stat().st_uid == os.geteuid() and not folder.stat().st_mode & 0o077
+
+
+def join_ranks(launch: Launch, client: ClientSettings, environment: MutableMapping[str, str]) -> "RankGroup":
+    """Connect to the other ranks; raises SettingsError or RankLost. `environment` is that of the process."""
+    settings = client.torchrun or Torchrun()
+    rendezvous = choose_rendezvous(launch, settings, environment)
+    from fedbucket.learners.neural.distributed.rank_group import RankGroup
+
+    if rendezvous is not None:
+        environment["GLOO_SOCKET_IFNAME"] = _LOOPBACK
+    restarts = int(environment.get("TORCHELASTIC_RESTART_COUNT", "0"))
+    group = RankGroup(launch.rank, launch.size, rendezvous, settings.timeout, restarts)
+    if launch.rank == 0:
+        if environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and not settings.trusted_network:
+            log.warning(_OPEN_STORE)
+        environment.update(WORLD_SIZE="1", LOCAL_WORLD_SIZE="1")  # a task's own train() must not wait for other ranks
+    return group
+
+
+def serve_rank_zero(group: "RankGroup", launch: Launch, client: ClientSettings, folder: Path, data: Path) -> None:
+    """Compute sums for rank 0 until it ends; raises RankLost if it dies. `folder` and `data` are as for `deployed`."""
+    from fedbucket.learners.neural.distributed.rank_worker import RankWorker
+
+    if client.device == "cuda":
+        client = client.model_copy(update={"device": f"cuda:{launch.local_rank}"})
+    is_beside_rank_zero = launch.rank == launch.local_rank
+    cache = None if is_beside_rank_zero else data
+    group.serve(RankWorker(client, folder, cache, partial(find_approved_task, folder), system_uniforms))
+
+
+def find_approved_task(folder: Path, client: ClientSettings, settings: FederationSettings) -> str:
+    """Return the task that the client has agreed to or approved for these settings; raises ConsentRefused.
+
+    Rank 0 has made all of a round's checks. The others repeat this one, so that no message can choose their code.
+    """
+    if settings.study is None:
+        return consent.check(client, settings.name, settings).task
+    if client.approvals is not None:
+        approvals = open_store(client.approvals, client.identity)
+        approval = find(approvals, str(keys.Approval(settings.name)), Approval)
+        decided = approval and (approval.client, approval.settings_sha256, approval.task_sha256, approval.answer)
+        is_approved = decided == (client.id, settings.sha256, settings.study.task_sha256, "ready")
+        if is_approved and not exists(approvals, str(keys.Revocation(settings.name))):
+            return find_task(Installed(tasks=list_approvable_files(folder), has_torch=True), settings)
+    raise ConsentRefused(f"{client.id} has no approval of {settings.name} with these settings, so its task was not run")

@@ -1,0 +1,389 @@
+"""A client on its own hardware. No event triggers it, so it polls for new models and logs its progress."""
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+from fedbucket.aggregator.public_view import public_outcome
+from fedbucket.client.assignment import Assignment, Learn
+from fedbucket.client.attempts import has_failed, is_attempt_running
+from fedbucket.client.blocks import ClientBlocks
+from fedbucket.client.consent import agreed
+from fedbucket.client.ledger.caveats import describe_caveats
+from fedbucket.client.ledger.entries import Snapshot
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.ledger.releases import list_newest_headers
+from fedbucket.client.ledger.totals import count_events
+from fedbucket.client.privacy.accounting import (
+    epsilon_of_repeated,
+    epsilon_of_repeated_without_masks,
+)
+from fedbucket.client.round_status import is_beyond_approval
+from fedbucket.client.rounds import Client, sweep_federation
+from fedbucket.client.update import Learned
+from fedbucket.deployment.self_hosted.health import Pauses, Problem
+from fedbucket.deployment.self_hosted.polling import Pacing
+from fedbucket.deployment.self_hosted.retention import erase_working_files
+from fedbucket.learners.kinds import kind_of
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.endings import AS_INTENDED, FAILED, NOT_AVERAGED, PAUSED, ending
+from fedbucket.protocol.errors import (
+    ConsentRefused,
+    FedbucketError,
+    PrivacyError,
+    SettingsError,
+    StoreUnavailable,
+    TableChanged,
+    TrainingPaused,
+)
+from fedbucket.protocol.privacy.guarantee import if_masks_fail
+from fedbucket.protocol.public import is_stopped, read_rejections, read_settings
+from fedbucket.protocol.records import Finished, Ticket
+from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.protocol.settings.external import EXTERNAL
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.protocol.visible import visible
+
+log = logging.getLogger(__name__)
+
+_PERMANENT_ERRORS = (ConsentRefused, PrivacyError, SettingsError)  # a person must act before trying again can help
+
+
+class Participation:
+    """A client's participation in all federations that it has agreed to.
+
+    Args:
+        alone: whether this is the client's only process, so that an unfinished attempt must be that of a dead process.
+        at_end: takes a finished federation's name, and returns its per-client evaluation for the log.
+        save_model: called once for each finished federation, with its parent bucket, its ending and its name.
+        check_libraries: called with a federation's settings before the first answer; raises SettingsError.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        alone: bool,
+        at_end: Callable[[str], str] | None = None,
+        save_model: Callable[[Store, Finished, str], None] | None = None,
+        check_libraries: Callable[[FederationSettings], None] | None = None,
+    ) -> None:
+        self._client = replace(client, learn=_with_logging(client.learn), known_entries=client.entries)
+        self._is_sole_process = alone
+        self._describe_evaluation = at_end
+        self._save_model = save_model
+        self._check_libraries = check_libraries
+        self._checked: set[str] = set()
+        self._active = {agreement.federation: agreement for agreement in client.settings.agreement}
+        self._failed: set[str] = set()
+        self._refused: set[str] = set()
+        self._table_errors: dict[str, str] = {}
+        self._problems: dict[str, Problem] = {}
+        self._idle_reported: set[str] = set()
+        self._status = AS_INTENDED
+        self._has_ledger = False
+        self._ended: list[str] = []
+        self._rejected: dict[str, set[int]] = {}
+        self._outcome_status = AS_INTENDED
+        self._newest: dict[str, int | None] = {}
+        self._has_progressed = False
+
+    @property
+    def outcome_status(self) -> int:
+        """The worst exit status of the federations that have ended, as far as this client can see their outcomes."""
+        return self._outcome_status
+
+    def run_until_done(
+        self, every: float | None, is_outdated: Callable[[], bool] = lambda: False, pauses: Pauses | None = None
+    ) -> bool:
+        """Poll until each federation is finished or refused; return whether all are finished.
+
+        Args:
+            every: seconds between two polls; None polls quickly while rounds close.
+            is_outdated: asked before each further poll. If the client's settings have changed, this returns False.
+            pauses: report the client's health between polls.
+        """
+        pacing = Pacing(every)
+        self.poll()
+        while self._active:
+            pause = pacing.next_pause(self.take_progress())
+            if pauses is None:
+                time.sleep(pause)
+            elif pauses.wait(self.problems, pause):
+                self.retry()
+            if is_outdated():
+                return False
+            self.poll()
+        self.evaluate_ended()  # last, because it trains a local-only model while other federations have deadlines
+        return not self._refused
+
+    def take_progress(self) -> bool:
+        """Return whether a round has opened, or an answer was uploaded, since the last call."""
+        has_progressed, self._has_progressed = self._has_progressed, False
+        return has_progressed
+
+    @property
+    def settings(self) -> ClientSettings:
+        """The client's settings."""
+        return self._client.settings
+
+    @property
+    def has_refused(self) -> bool:
+        """Whether a federation is skipped, because of an error that a person must fix."""
+        return bool(self._refused)
+
+    @property
+    def problems(self) -> list[Problem]:
+        """The current error of each federation that has one."""
+        return list(self._problems.values())
+
+    def retry(self) -> None:
+        """Let the next poll try every federation that has failed or was refused, without waiting."""
+        self._active |= {each.federation: each for each in self.settings.agreement if each.federation in self._refused}
+        self._failed.clear()
+        self._refused.clear()
+        self._problems.clear()
+
+    def evaluate_ended(self) -> None:
+        """Log the evaluation of each finished federation's model on this client's data."""
+        for name in self._ended:
+            settings = read_settings(self._client.open_parent(agreed(self._client.settings, name)), name)
+            if kind_of(settings).holds_out_rows:
+                self._evaluate(name)
+
+    def once(self) -> int:
+        """Poll once, and return an exit status that describes the client's own latest answers.
+
+        It is `NOT_AVERAGED` if one of them was a withdrawal, was rejected, or was not averaged according to a ticket.
+        A federation that has failed gives its `outcome_status`.
+        """
+        self._status = AS_INTENDED
+        federations = list(self._active)
+        if not self.poll():
+            return FAILED
+        if status := self._status or self._outcome_status:
+            return status
+        return NOT_AVERAGED if any(map(self._was_not_averaged, federations)) else AS_INTENDED
+
+    def poll(self) -> bool:
+        """Do the work that is due in each federation; return whether nothing failed."""
+        succeeded = True
+        for name, agreement in list(self._active.items()):
+            if self._client.pace.is_shutting_down():
+                self._status = PAUSED
+                break
+            try:
+                if self._answer_newest(agreement):
+                    del self._active[name]
+                self._forget_solved(name)
+            except TableChanged as error:  # not permanent: restoring an extract needs no restart
+                succeeded = False
+                self._note_problem(name, error, delay=0)
+                if self._table_errors.get(name) != str(error):
+                    log.error("%s: %s", name, visible(str(error)))
+                self._table_errors[name] = str(error)
+            except _PERMANENT_ERRORS as error:
+                log.error("%s: %s\n%s: skipping this federation; fix the error and restart", name, error, name)
+                del self._active[name]
+                self._refused.add(name)
+                self._note_problem(name, error, delay=None)
+                succeeded = False
+            except TrainingPaused as paused:
+                self._status = PAUSED
+                log.info("%s: %s", name, paused)
+            except StoreUnavailable as error:
+                succeeded = False
+                self._note_problem(name, error, delay=0)
+                log.warning("%s: %s; trying again", name, error)
+            except FedbucketError as error:
+                succeeded = False
+                self._failed.add(name)
+                self._note_problem(name, error, self._find_delay(name))
+                log.error("%s: %s: %s\n%s: trying again", name, type(error).__name__, error, name)
+        return succeeded
+
+    def _note_problem(self, name: str, error: Exception, delay: float | None) -> None:
+        retry_at = None if delay is None else time.time() + delay
+        self._problems[name] = Problem(subject=name, message=str(error), retry_at=retry_at)
+
+    def _find_delay(self, name: str) -> float:
+        """Return the seconds until a failure is retried: one during training waits for the time limit."""
+        newest, limit = self._newest.get(name), self._client.time_limit
+        with suppress(FedbucketError):
+            if newest is not None and is_attempt_running(self._client.state, name, newest, limit):
+                return limit
+        return 0.0
+
+    def _forget_solved(self, name: str) -> None:
+        """Drop a federation's problem after a poll without an error, unless that poll only waited for the retry."""
+        problem = self._problems.get(name)
+        if problem is None:
+            return
+        is_waiting = name in self._active and name in self._failed and time.time() < (problem.retry_at or 0.0)
+        if not is_waiting:
+            del self._problems[name]
+
+    def _answer_newest(self, agreement: Agreement) -> bool:
+        """Answer the newest model if an answer is due; return whether the federation has finished."""
+        name, parent = agreement.federation, self._client.open_parent(agreement)
+        self._require_ledger(agreement)
+        finished = find(parent, str(keys.Finished(name)), Finished)
+        newest = self._client.models.find_newest(parent, name)
+        is_new_round = self._newest.get(name, -1) != newest
+        if is_new_round or finished is not None:  # rejections are published before the next model
+            self._report_rejections(parent, name)
+            self._has_progressed = True
+        self._newest[name] = newest
+        if finished is not None:
+            erase_working_files(self._client, name)
+            ClientBlocks(self.settings).delete(name)
+            self._report_ending(parent, name, finished)
+            if self._save_model is not None:
+                self._save_model(parent, finished, name)
+            self._ended.append(name)
+            return True
+        if self._check_libraries and name not in self._checked and exists(parent, str(keys.Settings(name))):
+            self._check_libraries(read_settings(parent, name))
+            self._checked.add(name)
+        # A failure in this process is retried only after the time limit, or it would recur at every poll.
+        # A new process retries at once: the cause may be fixed, and otherwise it must be reported again.
+        retries_at_once = name not in self._failed and (self._is_sole_process or self._failed_earlier(name, newest))
+        client = replace(self._client, time_limit=0) if retries_at_once else self._client
+        update = None if newest is None else sweep_federation(client, agreement, logs_waiting=name not in self._failed)
+        self._has_progressed |= update is not None
+        self._table_errors.pop(name, None)
+        if isinstance(update, keys.UnmaskAnswer):
+            self._failed.discard(name)
+            log.info("%s: %s: shares of the masks uploaded", name, _format_round(parent, name, update.round))
+        elif update is not None:
+            self._failed.discard(name)
+            is_unapproved = is_beyond_approval(client, update.round)
+            reason = "this round was not approved" if is_unapproved else "the privacy budget is spent"
+            answer = f"skipped: {reason}" if update.withdrawn else "update uploaded"
+            log.info(
+                "%s: %s: %s%s",
+                name,
+                _format_round(parent, name, update.round),
+                answer,
+                describe_spending(self._client, read_settings(parent, name), after_update=not update.withdrawn),
+            )
+        elif name not in self._idle_reported:
+            self._report_idle_once(parent, name, newest)
+        return False
+
+    def _failed_earlier(self, name: str, newest: int | None) -> bool:
+        return newest is not None and has_failed(self._client.state, name, newest)
+
+    def _report_rejections(self, parent: Store, name: str) -> None:
+        """Log each rejection of this client's updates once."""
+        client_id, reported = self._client.settings.id, self._rejected.setdefault(name, set())
+        for round_, code in read_rejections(parent, name, client_id, skip=reported).items():
+            log.warning(
+                "%s: round %d ended for %s: rejected: %s; the update was not averaged", name, round_, client_id, code
+            )
+            reported.add(round_)
+
+    def _report_ending(self, parent: Store, name: str, finished: Finished) -> None:
+        settings = read_settings(parent, name)
+        outcome = public_outcome(parent, settings, finished.round, finished.reason, [self._client.settings.id])
+        fields = {"event_type": "federation_ended"} | finished.model_dump(include={"federation", "round", "reason"})
+        log.info("%s: %s", name, ending(finished.round, finished.reason), extra={"fields": fields})
+        if outcome.warning:
+            log.error("%s: %s", name, outcome.warning)
+        self._outcome_status = max(self._outcome_status, outcome.exit_status)
+
+    def _report_idle_once(self, parent: Store, name: str, newest: int | None) -> None:
+        """Log that there is no model yet, that a stop was requested, or that another machine answers as this client."""
+        if newest is None:
+            log.info("%s: waiting for the first model in %s", name, parent.url)
+        elif is_stopped(parent, name):
+            log.info("%s: the parent has requested a stop; waiting for the final model", name)
+        elif self._answered_elsewhere(parent, name, newest):
+            log.warning(
+                "%s: round %d was already answered, but not from the private state in %s: another machine takes part "
+                "as %s, or that state was lost; stop one of the two, or give both the same `state`",
+                name,
+                newest,
+                self._client.state.url,
+                self._client.settings.id,
+            )
+        elif agreed(self._client.settings, name).task == EXTERNAL:
+            log.info("%s: your own code trains it, with fedbucket.connect() or `fedbucket client submit`", name)
+        else:
+            return
+        self._idle_reported.add(name)
+
+    def _answered_elsewhere(self, parent: Store, name: str, round_: int) -> bool:
+        kinds = (False, True)
+        answers = (keys.Answer(name, self._client.settings.id, round_, withdrawn) for withdrawn in kinds)
+        releases = (keys.Release(name, round_, withdrawn) for withdrawn in kinds)
+        is_answered = any(exists(parent, str(key)) for key in answers)
+        return is_answered and not any(exists(self._client.state, str(key)) for key in releases)
+
+    def _was_not_averaged(self, name: str) -> bool:
+        parsed = [keys.parse(info.key) for info in self._client.state.list(keys.releases(name))]
+        releases = [key for key in parsed if isinstance(key, keys.Release)]
+        last = max(releases, key=lambda release: release.round, default=None)
+        if last is not None and last.withdrawn:
+            return True
+        rejected = set() if name in self._ended else self._rejected.get(name, set())
+        if last is not None and {last.round - 1, last.round} & rejected:  # the newest answer may have no receipt yet
+            return True
+        inbox = self._client.inbox
+        listed = [info.key for info in inbox.list(keys.tickets(name))] if inbox else []
+        tickets = [key for key in listed if isinstance(keys.parse(key), keys.Ticket)]
+        if not inbox or not tickets:
+            return False
+        return Ticket.from_bytes(inbox.read(tickets[-1]), tickets[-1]).last not in {None, "averaged"}
+
+    def _evaluate(self, name: str) -> None:
+        """Log the final model's evaluation. A failure is only a warning, because the participation has succeeded."""
+        if self._describe_evaluation is not None:
+            try:
+                log.info("%s", self._describe_evaluation(name))
+            except FedbucketError as error:
+                log.warning("%s: the per-client evaluation failed: %s", name, error)
+
+    def _require_ledger(self, agreement: Agreement) -> None:
+        """Raise LedgerError, before the first round opens, if the agreement needs a privacy ledger and has none."""
+        if not self._has_ledger and set(agreement.mechanisms) - {"none"}:
+            Ledger(self._client.state, self._client.settings.dataset).read()
+            self._has_ledger = True
+
+
+def describe_spending(client: Client, settings: FederationSettings, *, after_update: bool = False) -> str:
+    """Return what the ledger has spent, as the end of a log line; empty without differential privacy.
+
+    Args:
+        after_update: whether `client` has just uploaded an update. The listings of that step are then reused.
+    """
+    budget = client.settings.budget
+    if budget is None or settings.guarantee is None:
+        return ""
+    dataset = client.settings.dataset
+    snapshot = Snapshot(client.entries)
+    if not after_update:
+        snapshot.refresh()
+        list_newest_headers(client.state, client.entries)
+    chain = Ledger(client.state, dataset, client.entries, snapshot).chain()
+    events = count_events(chain.costs.values())
+    spent = epsilon_of_repeated(events, budget.delta)
+    spent_if_unmasked = epsilon_of_repeated_without_masks(events, budget.delta)
+    terms = f"({budget.in_words}){if_masks_fail(spent_if_unmasked, budget.in_words)}"
+    total = f"; ε = {spent:.4g} of {budget.epsilon:g} is spent on {dataset!r} {terms}"
+    return "; ".join([total, *describe_caveats(client.state, snapshot, chain, budget.delta)])
+
+
+def _format_round(parent: Store, federation: str, round_: int) -> str:
+    return f"round {round_ + 1}/{read_settings(parent, federation).total_rounds}"
+
+
+def _with_logging(learn: Learn) -> Learn:
+    def log_and_learn(assignment: Assignment, /) -> Learned:
+        settings, round_ = assignment.settings, assignment.round
+        log.info("%s: round %d/%d: training", settings.name, round_ + 1, settings.total_rounds)
+        return learn(assignment)
+
+    return log_and_learn

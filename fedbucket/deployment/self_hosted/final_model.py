@@ -1,0 +1,83 @@
+"""Save a finished federation's model on a client's machine."""
+
+import logging
+from pathlib import Path
+
+from fedbucket.client import consent
+from fedbucket.files import replacing
+from fedbucket.learners.kinds import kind_of
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import find, sha256
+from fedbucket.protocol.errors import FedbucketError, InvalidTensorFile, StoreUnavailable
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.records import Best, Finished
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.protocol.visible import visible
+from fedbucket.reports.content.reader import read_findings
+from fedbucket.reports.render.text import one_line
+
+log = logging.getLogger(__name__)
+
+
+def save_final_model(client: ClientSettings, folder: Path, parent: Store, finished: Finished, federation: str) -> None:
+    """Save the model and its settings in `folder`/FEDERATION, and log where, with its evaluation and warnings.
+
+    A failure is logged and not raised: the client's part has succeeded, and the model stays in the parent's bucket.
+
+    Raises:
+        StoreUnavailable: a later attempt may succeed.
+    """
+    key = str(keys.Model(federation, finished.round))
+    try:
+        settings = read_settings(parent, federation)
+        consent.check(client, federation, settings)
+        if kind_of(settings).has_model:
+            _save_final(settings, folder / federation, parent, finished)
+            _save_best(folder / federation, parent, federation)
+    except StoreUnavailable:
+        raise
+    except (FedbucketError, OSError) as error:
+        where = f"it is {key} in {parent.url}"
+        if isinstance(error, OSError):
+            where += "; name another folder with --out"
+        log.warning("%s: the final model was not saved: %s; %s", federation, visible(str(error)), where)
+
+
+def _save_best(folder: Path, parent: Store, federation: str) -> None:
+    if (best := find(parent, str(keys.Best(federation)), Best)) is None:
+        return
+    data = parent.read(str(keys.Model(federation, best.round)), limit=ANY_SIZE)
+    path = folder / "best.safetensors"
+    if path.is_file() and path.read_bytes() != data:  # of an earlier federation with this name
+        path = folder / sha256(data)[:12] / path.name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with replacing(path) as draft:
+        draft.write_bytes(data)
+    log.info("%s: the model after round %d had the best %s: %s", federation, best.round, best.metric, path)
+
+
+def _save_final(settings: FederationSettings, folder: Path, parent: Store, finished: Finished) -> None:
+    kind, digest = kind_of(settings), finished.sha256
+    key = str(keys.Model(settings.name, finished.round))
+    path = folder / "model.safetensors"
+    if path.is_file() and sha256(path.read_bytes()) != digest:  # of an earlier federation with this name
+        path = folder / digest[:12] / path.name
+    data = path.read_bytes() if path.is_file() else parent.read(key, limit=ANY_SIZE)
+    if sha256(data) != digest:
+        raise InvalidTensorFile("its SHA-256 is not the one in finished.json")
+    if not path.is_file():
+        if not kind.is_fitted(parent, finished.round):
+            log.warning("%s: no round has fitted the model, so there is none to save", settings.name)
+            return
+        path.parent.mkdir(parents=True, exist_ok=True)
+        for file, content in ((path.with_name("federation.json"), settings.to_bytes()), (path, data)):
+            with replacing(file) as draft:
+                draft.write_bytes(content)
+    log.info("%s: the final model is saved in %s", settings.name, path)
+    findings = read_findings(settings, kind.read_results(parent, finished.round))
+    for text in filter(None, [findings.answer, *findings.context]):
+        log.info("%s: %s", settings.name, one_line(str(text)))
+    for notice in findings.notices:
+        level = logging.INFO if notice.severity == "note" else logging.WARNING
+        log.log(level, "%s: %s", settings.name, one_line(notice.line))

@@ -1,0 +1,189 @@
+"""What a running client tells its own console, and the console's request for another attempt.
+
+Both pass through a folder of the user on this machine, never through a bucket: an error can quote the data.
+"""
+
+import logging
+import os
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Self
+
+from fedbucket.client.private_state import make_private
+from fedbucket.deployment.self_hosted.polling import SHORTEST_PAUSE
+from fedbucket.files import replacing
+from fedbucket.protocol.documents import Document, sha256
+from fedbucket.protocol.errors import InvalidDocument
+from fedbucket.protocol.settings import ClientSettings
+
+log = logging.getLogger(__name__)
+
+_NAME_DIGITS = 16
+_MOST_CHILDREN = 1000
+_Stamps = list[tuple[int, int, int] | None]
+
+
+class Problem(Document):
+    """Why a client cannot do its part.
+
+    Attributes:
+        subject: the federation, the consortium or the file that it concerns.
+        retry_at: seconds since 1970, from which a poll tries again; None if none does unless a person acts.
+    """
+
+    subject: str
+    message: str
+    retry_at: float | None
+
+
+class Health(Document):
+    """A client's last report. Times are seconds since 1970.
+
+    Attributes:
+        polled_at: when its last poll ended; None before the first.
+        next_poll_at: None while it polls, and once it has ended.
+    """
+
+    polled_at: float | None = None
+    next_poll_at: float | None = None
+    problems: tuple[Problem, ...] = ()
+
+
+@dataclass(frozen=True)
+class HealthFolder:
+    """The files of one client.toml: its report, a lock that it holds while it runs, and a request."""
+
+    path: Path
+
+    @classmethod
+    def of_client(cls, client_file: Path, environment: Mapping[str, str]) -> Self:
+        """Return the folder in the user's XDG state directory."""
+        home = Path(environment.get("XDG_STATE_HOME") or Path.home() / ".local/state")
+        return cls(home / "fedbucket/clients" / sha256(bytes(client_file.resolve()))[:_NAME_DIGITS])
+
+    def read(self) -> Health | None:
+        """Return the last report; None if this user has not run the client on this machine."""
+        try:
+            return Health.from_bytes((self.path / "health.json").read_bytes(), str(self.path))
+        except (OSError, InvalidDocument):
+            return None
+
+    def write(self, health: Health) -> None:
+        """Store a report. A failure is only logged, because no study depends on it."""
+        try:
+            with replacing(self.path / "health.json", is_private=True) as draft:
+                draft.write_bytes(health.to_bytes())
+        except OSError as error:
+            log.debug("the console cannot show this client's health: %s", error)
+
+    @contextmanager
+    def mark_running(self) -> Iterator[None]:
+        """Hold a lock, which the system releases however the process ends."""
+        with ExitStack() as stack:
+            with suppress(OSError, ImportError):  # without a writable home, or on Windows
+                import fcntl
+
+                make_private(self.path)
+                fcntl.flock(stack.enter_context((self.path / "running").open("a")), fcntl.LOCK_SH)
+            yield
+
+    def is_running(self) -> bool:
+        """Return whether a process holds the lock."""
+        try:
+            import fcntl
+
+            with (self.path / "running").open() as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        except (OSError, ImportError):
+            return False
+        return False
+
+    def request_retry(self) -> None:
+        """Ask the running client to try again now."""
+        (self.path / "retry").touch()
+
+    def is_retry_requested(self) -> bool:
+        """Return whether a request waits for the client."""
+        return os.path.exists(self.path / "retry")  # noqa: PTH110 - unlike pathlib, it accepts an unreadable folder
+
+    def clear_request(self) -> None:
+        """Remove the request, if there is one."""
+        with suppress(OSError):
+            (self.path / "retry").unlink()
+
+
+class Pauses:
+    """The pauses between a client's polls. Each reports the client's health, and ends early if a retry may help.
+
+    Args:
+        files: those whose change may have fixed a problem: the client's tables and tasks.
+    """
+
+    def __init__(self, folder: HealthFolder, files: Sequence[Path]) -> None:
+        self._folder, self._files = folder, files
+        self._tried = self._seen = self._read_stamps()
+        folder.clear_request()
+        folder.write(Health())
+
+    def report(self, problems: Sequence[Problem], pause: float | None = None) -> Health:
+        """Record the end of a poll, after which the client pauses for so many seconds, or ends."""
+        now = time.time()
+        health = Health(polled_at=now, next_poll_at=None if pause is None else now + pause, problems=tuple(problems))
+        self._folder.write(health)
+        return health
+
+    def wait(self, problems: Sequence[Problem], seconds: float) -> bool:
+        """Pause, and return whether to retry what has failed: on request, or because one of the files has changed."""
+        health = self.report(problems, seconds)
+        if problems:
+            should_retry = self._await_fix(seconds)
+        else:
+            time.sleep(seconds)
+            should_retry = False
+        if should_retry or not problems:
+            self._tried = self._read_stamps()
+            self._folder.clear_request()
+        self._folder.write(health.model_copy(update={"next_poll_at": None}))
+        return should_retry
+
+    def _await_fix(self, seconds: float) -> bool:
+        while seconds > 0:
+            time.sleep(min(seconds, SHORTEST_PAUSE))
+            seconds -= SHORTEST_PAUSE
+            earlier, self._seen = self._seen, self._read_stamps()
+            has_settled = earlier == self._seen  # a table that is still being copied must not be read
+            if self._folder.is_retry_requested() or (has_settled and self._seen != self._tried):
+                return True
+        return False
+
+    def _read_stamps(self) -> _Stamps:
+        return [_read_stamp(path) for file in self._files for path in (file, *_list_children(file))]
+
+
+def list_watched_files(client: ClientSettings, folder: Path) -> list[Path]:
+    """Return a client's local tables and tasks; `folder` is that of its client.toml."""
+    names = [table.data for table in client.list_tables().values()] + [each.task for each in client.agreement]
+    return [folder / name for name in (*names, "tasks") if "://" not in name]
+
+
+def _list_children(path: Path) -> list[Path]:
+    """Return the shards or tasks in a folder; none if it has too many to look at every second, as one of images has."""
+    try:
+        children = list(islice(path.iterdir(), _MOST_CHILDREN + 1))
+    except (OSError, ValueError):
+        return []
+    return sorted(children) if len(children) <= _MOST_CHILDREN else []
+
+
+def _read_stamp(path: Path) -> tuple[int, int, int] | None:
+    try:
+        status = path.stat()
+    except (OSError, ValueError):
+        return None
+    return status.st_ino, status.st_size, status.st_ctime_ns

@@ -1,0 +1,254 @@
+"""The parent on a machine, without cloud functions: polls the bucket and advances every federation in it."""
+
+import logging
+import re
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from fedbucket.aggregator import inspection, rounds
+from fedbucket.aggregator.rounds import Parent
+from fedbucket.aggregator.stray_uploads import StrayLog
+from fedbucket.aggregator.studies import open_study
+from fedbucket.deployment.self_hosted.polling import Pacing
+from fedbucket.extras import own_errors
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import list_member_lists, list_studies
+from fedbucket.protocol.endings import AS_INTENDED, Outcome, ending
+from fedbucket.protocol.errors import FedbucketError, SettingsError, StoreUnavailable, VersionMismatch
+from fedbucket.protocol.public import final_reason, list_federations, newest_model, open_model, read_settings
+from fedbucket.protocol.stores import Store, exists
+
+log = logging.getLogger(__name__)
+
+_TRANSIENT = (StoreUnavailable, VersionMismatch, MemoryError, ConnectionError, TimeoutError)
+_SCAN_PAUSE, _SCAN_SHARE = 10.0, 0.01  # the fewest seconds between two scans, and their largest share of the time
+_INBOX_GROUP = re.compile(r"\b\d+ clients\b")  # in the message of the aggregator's groups of failed inboxes
+
+
+@dataclass(frozen=True)
+class Failure:
+    """One cause of a failed poll; it is permanent if only a person can fix it."""
+
+    message: str
+    is_permanent: bool
+
+
+@dataclass
+class _PollCache:
+    """The results of earlier polls that cannot change, so that they are not requested again.
+
+    Attributes:
+        is_consortium: for each folder that holds a federation or a consortium, whether it is a consortium.
+        newest: by federation, the number of its newest model.
+    """
+
+    is_consortium: dict[str, bool] = field(default_factory=dict)
+    newest: dict[str, int | None] = field(default_factory=dict)
+    finished: set[str] = field(default_factory=set)
+
+    @property
+    def progress(self) -> tuple[int, dict[str, int | None]]:
+        """A value that changes with every new consortium, federation and model."""
+        return len(self.is_consortium), dict(self.newest)
+
+
+class _StrayScan:
+    """Logs misnamed uploads, which no event reports here. That lists all updates, so it is not part of every poll."""
+
+    def __init__(self, store: Store) -> None:
+        self._log, self._due = StrayLog(store), time.monotonic()
+
+    def run_if_due(self, federations: Collection[str]) -> None:
+        start = time.monotonic()
+        if start < self._due:
+            return
+        for name in federations:
+            with suppress(FedbucketError, OSError):  # the poll has reported what cannot be read
+                self._log.check_folders(name)
+        self._due = start + max(_SCAN_PAUSE, (time.monotonic() - start) / _SCAN_SHARE)
+
+
+def run_parent(
+    parent: Parent,
+    *,
+    once: bool,
+    every: float | None,
+    sleep: Callable[[float], None] = time.sleep,
+    until: str | None = None,
+) -> bool:
+    """Poll until every federation has finished, or once; return whether the last poll had no failure.
+
+    A federation that is blocked by a permanent error is reported and does not stop the others. A bucket with a
+    consortium is polled without end, for further studies, or until the study `until` has finished.
+
+    Args:
+        every: seconds between polls; None polls quickly while rounds close.
+
+    Raises:
+        FedbucketError: every unfinished federation is blocked by an error that a retry cannot fix.
+    """
+    cache, pacing, strays = _PollCache(), Pacing(every), _StrayScan(parent.store)
+    while True:
+        before = cache.progress
+        try:
+            unfinished = _poll(parent, cache)
+            is_done = _is_done(parent.store, until, bool(cache.newest) and not unfinished)
+        except StoreUnavailable as error:
+            log.warning("%s; retrying at the next poll", error)
+            is_clean = False
+        else:
+            strays.run_if_due(unfinished)
+            _report_failures(unfinished)
+            is_clean = not any(unfinished.values())
+            if is_done:
+                return True
+        if once:
+            return is_clean
+        sleep(pacing.next_pause(cache.progress != before))
+
+
+def finish_stopped(parent: Parent, name: str) -> None:
+    """Commit the final model of a federation whose stop was requested, unless a frozen cohort must end first."""
+    open_study(parent.store, read_settings(parent.store, name))
+    round_ = newest_model(parent.store, name) or 0
+    is_final = final_reason(open_model(parent.store, name, round_)) is not None
+    if not is_final and not exists(parent.store, str(keys.Cohort(name, round_))):
+        rounds.aggregate(parent, name, round_, f"stop:{time.time()}")
+    round_ = newest_model(parent.store, name) or 0
+    if final_reason(open_model(parent.store, name, round_)) is not None:
+        rounds.publish(parent, name, round_)
+
+
+def find_study(store: Store, study: str) -> str | None:
+    """Return the federation that `study` names, with or without its consortium; None if there is none yet."""
+    names = list_federations(store)
+    matches = [study] if study in names else [name for name in names if name.partition(".")[2] == study]
+    if len(matches) > 1:
+        raise SettingsError(study, [f"expected one study, got {' and '.join(matches)}: give its full name"])
+    return matches[0] if matches else None
+
+
+def _is_done(store: Store, until: str | None, all_finished: bool) -> bool:
+    if until is not None:
+        name = find_study(store, until)
+        return name is not None and exists(store, str(keys.Finished(name)))
+    return all_finished and not any(list_member_lists(store, folder) for folder in store.folders())
+
+
+def list_finished(store: Store) -> list[str]:
+    """Return the names of the finished federations in a bucket."""
+    return [name for name in list_federations(store) if exists(store, str(keys.Finished(name)))]
+
+
+def report_outcomes(store: Store, finished_before: Collection[str]) -> int:
+    """Log what went wrong in the federations that have ended since `finished_before`; return the worst exit status.
+
+    If none has ended and none is running, the status is that of the last one to finish. So a rerun repeats a failure,
+    but an old failure does not fail every later federation in the bucket.
+    """
+    finished = list_finished(store)
+    names = [name for name in finished if name not in finished_before]
+    started = list_federations(store)
+    if not names and finished and set(started) <= set(finished):
+        names = [max(finished, key=lambda name: store.stat(str(keys.Finished(name))).created)]
+    return report_federations(store, names)
+
+
+def report_federations(store: Store, names: Collection[str]) -> int:
+    """Log what went wrong in these finished federations, and return the worst exit status."""
+    worst = AS_INTENDED
+    for name in names:
+        outcome = inspection.status(store, name).outcome
+        if outcome and outcome.exit_status != AS_INTENDED:
+            log.error("%s: %s", name, _describe_failure(outcome))
+            worst = max(worst, outcome.exit_status)
+    return worst
+
+
+def _describe_failure(outcome: Outcome) -> str:
+    if outcome.warning and outcome.rounds:
+        return outcome.warning
+    return ". ".join(filter(None, [ending(outcome.rounds, outcome.reason), outcome.warning]))
+
+
+def _poll(parent: Parent, cache: _PollCache) -> dict[str, list[Failure]]:
+    """Advance every federation, and log new models; return the failures of each federation that is not done."""
+    store, unfinished = parent.store, {}
+    names = _list_unfinished(store, cache)
+    for consortium in filter(cache.is_consortium.get, cache.is_consortium):
+        parent.heartbeats.send(store, consortium, None, time.time())
+    for name in names:
+        failures = _sweep_federation(parent, name)
+        newest = parent.models.find_newest(store, name)
+        if cache.newest.get(name, -1) != newest:
+            waiting = "waiting for approvals" if keys.consortium_of(name) else "not started yet"
+            log.info("%s: %s", name, waiting if newest is None else f"model {newest} is published")
+        cache.newest[name] = newest
+        if not failures and exists(store, str(keys.Finished(name))):
+            cache.finished.add(name)
+        else:
+            unfinished[name] = failures
+    return unfinished
+
+
+def _list_unfinished(store: Store, cache: _PollCache) -> list[str]:
+    names = []
+    for folder in store.folders():
+        if folder not in cache.is_consortium:
+            if exists(store, str(keys.Settings(folder))):
+                cache.is_consortium[folder] = False
+            elif list_member_lists(store, folder):
+                cache.is_consortium[folder] = True
+            else:
+                continue
+        names += list_studies(store, folder) if cache.is_consortium[folder] else [folder]
+    return [name for name in names if name not in cache.finished]
+
+
+def _sweep_federation(parent: Parent, name: str) -> list[Failure]:
+    try:
+        rounds.sweep(parent, f"timer:{time.time()}", only=[name])
+    except ExceptionGroup as group:
+        return list(dict.fromkeys(_flatten(group, in_inbox=False)))
+    return []
+
+
+def _flatten(error: Exception, *, in_inbox: bool) -> Iterator[Failure]:
+    """Yield the leaves of nested exception groups.
+
+    A failure in a client's inbox is never permanent: that client also polls, and must not be able to stop the parent.
+    """
+    if isinstance(error, ExceptionGroup):
+        for inner in error.exceptions:
+            yield from _flatten(inner, in_inbox=in_inbox or bool(_INBOX_GROUP.search(error.message)))
+    else:
+        notes = "".join(f" ({note})" for note in getattr(error, "__notes__", ()))
+        yield Failure(_describe_error(error) + notes, not in_inbox and not isinstance(error, _TRANSIENT))
+
+
+def _describe_error(error: Exception) -> str:
+    """Return the error's class and text; for a missing library, the command that installs it."""
+    if isinstance(error, ModuleNotFoundError):
+        try:
+            with own_errors():
+                raise error
+        except (FedbucketError, ModuleNotFoundError) as explained:
+            return str(explained)
+    return f"{type(error).__name__}: {error}"
+
+
+def _report_failures(unfinished: dict[str, list[Failure]]) -> None:
+    """Log each failure, or raise FedbucketError if no federation can advance."""
+    if unfinished and all(any(each.is_permanent for each in failures) for failures in unfinished.values()):
+        causes = [f"{name}: {each.message}" for name, failures in unfinished.items() for each in failures]
+        raise FedbucketError(
+            "\n".join([*causes, "Retrying cannot fix this. Fix the cause and rerun: the run resumes."])
+        )
+    for name, failures in unfinished.items():
+        for each in failures:
+            if each.is_permanent:
+                log.error("%s: %s; this federation is blocked until that is fixed", name, each.message)
+            else:
+                log.warning("%s: %s; retrying at the next poll", name, each.message)

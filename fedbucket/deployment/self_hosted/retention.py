@@ -1,0 +1,170 @@
+"""Retention: the only code that removes updates, releases and working files.
+
+At the parent, it removes only the updates of closed rounds. Models, cohorts, summaries, receipts and withdrawals stay.
+It first records a round's updates in `rounds/R/pruned.json`, create-only, and resumes from that record after an
+interruption. At a client, it removes the releases of closed rounds, after recording that in the privacy ledger,
+and the checkpoints and embeddings of ended federations, which are derived from rows without noise.
+
+This module is separate from the handlers, which are deployed and remove nothing. Elsewhere, the doctor removes its own
+probes, and a local run removes files that a power failure truncated (`runs.bucket`).
+"""
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+
+from fedbucket.aggregator.next_model import read_pruned
+from fedbucket.client.context import Client
+from fedbucket.client.ledger.ledger import ENTRY, Ledger
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AlreadyExists, Refused, StoreError
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.records import Cohort, Pruned, RemovedUpdate, StoredUpdate
+from fedbucket.protocol.stores import ObjectInfo, PrunableStore, Store, exists
+from fedbucket.protocol.weights.file import digest_object, open_weights
+
+log = logging.getLogger(__name__)
+
+
+def list_removable_updates(store: Store, federation: str, before: int) -> dict[int, list[ObjectInfo]]:
+    """Return, by round, the updates of closed rounds below `before`. A round is closed once its next model exists.
+
+    Until the run has finished, a round that holds a client's newest update is skipped: the client needs that update to
+    detect a rollback of its privacy ledger. In a round with a `pruned.json`, only the updates listed there are
+    returned: one that arrived later was never recorded, and stays.
+    """
+    by_round: defaultdict[int, list[ObjectInfo]] = defaultdict(list)
+    newest: dict[str, int] = {}
+    for info in store.list(keys.all_updates(federation)):
+        match keys.parse(info.key):
+            case keys.Answer(name, client, round_, withdrawn=False) if name == federation:
+                by_round[round_].append(info)
+                newest[client] = max(round_, newest.get(client, 0))
+    kept = set() if exists(store, str(keys.Finished(federation))) else set(newest.values())
+    models = {keys.parse(info.key) for info in store.list(keys.models(federation))}
+    closed = [round_ for round_ in sorted(by_round) if round_ < before and keys.Model(federation, round_ + 1) in models]
+    selected = {
+        round_: _select_recorded(store, federation, round_, by_round[round_]) for round_ in closed if round_ not in kept
+    }
+    return {round_: updates for round_, updates in selected.items() if updates}
+
+
+def prune(store: PrunableStore, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> int:
+    """Record and then remove a closed round's updates, as `list_removable_updates` returns them; return their number.
+
+    An unreadable update cannot be recorded, and stays.
+
+    Raises:
+        NotFound: the round has no cohort; nothing was removed.
+    """
+    if read_pruned(store, federation, round_) is None:
+        record = _build_pruned_record(store, federation, round_, updates)
+        with suppress(AlreadyExists):  # another operator was first, and that record applies
+            store.create(str(keys.Pruned(federation, round_)), record.to_bytes())
+    recorded = _select_recorded(store, federation, round_, updates)
+    for update in recorded:
+        store.remove(update.key)
+    return len(recorded)
+
+
+def list_removable_releases(state: Store, parent: Store, federation: str) -> dict[int, ObjectInfo]:
+    """Return, by round, the releases of closed rounds in a client's private state.
+
+    The newest release is skipped: the client needs it to detect that its privacy ledger has been truncated.
+    """
+    releases = {}
+    for info in state.list(keys.releases(federation)):
+        key = keys.parse(info.key)
+        if isinstance(key, keys.Release) and not key.withdrawn:
+            releases[key.round] = info
+    open_round = newest_model(parent, federation) or 0
+    return {round_: info for round_, info in releases.items() if round_ < min(open_round, max(releases))}
+
+
+def prune_releases(state: PrunableStore, dataset: str, releases: Collection[ObjectInfo]) -> None:
+    """Mark releases from `list_removable_releases` as pruned in the privacy ledger of `dataset`, and then remove them.
+
+    Raises:
+        LedgerError: a release has no entry in that ledger; nothing was removed.
+    """
+    entries = [open_weights(state, info.key, info.version).layout.metadata.get(ENTRY) for info in releases]
+    if charges := [entry for entry in entries if entry is not None]:  # without privacy there is no ledger
+        Ledger(state, dataset).note_pruned(charges)
+    for info in releases:
+        state.remove(info.key)
+
+
+def list_working_files(state: Store, name: str) -> dict[str, list[ObjectInfo]]:
+    """Return the checkpoints and embeddings of a federation, a study, or all studies of a consortium, by federation."""
+    files: defaultdict[str, list[ObjectInfo]] = defaultdict(list)
+    for info in state.list(keys.working_files(name)):
+        key = keys.parse(info.key)
+        if isinstance(key, keys.Checkpoint | keys.Embeddings | keys.ImageDigests):
+            files[key.federation].append(info)
+    return dict(files)
+
+
+def erase_working_files(client: Client, name: str, has_ended: Callable[[str], bool] = lambda _: True) -> None:
+    """Delete the working files below `name` of each federation that has ended, if this client may delete."""
+    if client.erasable_state is None:
+        return
+    for federation, files in list_working_files(client.state, name).items():
+        if not has_ended(federation):
+            continue
+        try:
+            remove_files(client.erasable_state, files)
+        except StoreError:  # private state may deny deletion on purpose, and the study's other steps must go on
+            _warn_once(client.state.url, federation)
+
+
+def remove_files(state: PrunableStore, files: list[ObjectInfo]) -> None:
+    """Delete what `list_working_files` has found."""
+    for info in files:
+        state.remove(info.key)
+
+
+def remove_heartbeats(store: PrunableStore, heartbeats: Sequence[ObjectInfo]) -> int:
+    """Delete what `list_old_heartbeats` has found, as far as the caller may, and return their number."""
+    removed = 0
+    for info in heartbeats:
+        with suppress(Refused):  # an operator may have the permission for updates/ only
+            store.remove(info.key)
+            removed += 1
+    return removed
+
+
+@cache
+def _warn_once(state: str, federation: str) -> None:
+    message = "%s: could not delete its checkpoints and embeddings in %s: run `fedbucket client prune` with permission"
+    log.warning(message, federation, state)
+
+
+def _select_recorded(store: Store, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> list[ObjectInfo]:
+    record = read_pruned(store, federation, round_)
+    names = {removed.key for removed in record.removed} if record else {update.key for update in updates}
+    return [update for update in updates if update.key in names]
+
+
+def _build_pruned_record(store: Store, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> Pruned:
+    key = str(keys.Cohort(federation, round_))
+    members = {member.key: member for member in Cohort.from_bytes(store.read(key), key).members}
+    removed = []
+    for update in updates:
+        try:
+            removed.append(
+                RemovedUpdate(key=update.key, size=update.size, sha256=_digest_update(store, update, members))
+            )
+        except Refused as error:  # an unreadable update cannot have been averaged
+            if update.key in members:
+                raise
+            log.warning("%s is kept: it cannot be read, so its removal cannot be recorded: %s", update.key, error)
+    return Pruned(federation=federation, round=round_, removed=tuple(removed))
+
+
+def _digest_update(store: Store, update: ObjectInfo, members: Mapping[str, StoredUpdate]) -> str:
+    member = members.get(update.key)
+    if member is not None and member.version == update.version and not update.forgeable:
+        return member.sha256  # computed for this version when it was recorded, which saves a second read
+    return digest_object(store, update.key, update.version, update.size)

@@ -1,0 +1,1 @@
+"""Targets that are amounts, such as costs or counts, which are fitted with the log link."""

@@ -1,0 +1,113 @@
+"""The evaluation rounds under the log link, and the warnings of a predicted total that may be wrong."""
+
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+
+import numpy as np
+
+from fedbucket.learners.additive.amounts.magnitudes import LARGEST_CAP, Amounts
+from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.evaluation.error_figures import evaluate_errors
+from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
+from fedbucket.learners.evaluation.figures import SHARES, Evaluation
+from fedbucket.learners.evaluation.total_sums import RATIO, WEIGHTS, add_totals, sum_totals
+from fedbucket.learners.sums.learner import State, Study, Total
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
+from fedbucket.tables.rows.holdout import HELD_OUT
+
+PART_WEIGHT = math.sqrt(0.5)  # the errors and the totals each get half of the second round
+_NOISE_LIMITS = (0.025, 0.06)  # of the observed total, relative to it
+_TOLERATED = 0.1  # the relative error of a predicted total that needs no warning
+_NOTABLE_LOSS = 0.03  # share of the total above the cap in a log-normal tail; real tails can hold several times that
+_SETTLED_FACTORS = (0.6, 1.6)  # of the last level round
+_REMEDY = "Before adding them up, correct the model with `fedbucket client personalize`."
+
+
+class AmountEvaluationSums:
+    """The sums of `ErrorSums`, followed in the second round by those of `sum_totals`."""
+
+    size = ErrorSums.size + len(WEIGHTS)
+
+    def __init__(self, study: Study) -> None:
+        self._study = study
+        self._errors = ErrorSums()
+
+    def initial_state(self) -> State:
+        """Return the tensors before the first round."""
+        return {
+            **self._errors.initial_state(),
+            "evaluation.totals": np.zeros(len(WEIGHTS)),
+            "evaluation.cap": np.ones(1),
+        }
+
+    def sum_rows(self, index: int, state: State, rows: Columns) -> Floats:
+        """Return the sum of evaluation round `index`, 0 or 1."""
+        table = self._study.table
+        predicted = AdditiveModel.from_state(table, state).outputs(rows.values)[:, 0]
+        observed = rows.values[table.target]
+        centre = state["level.mean"][0]
+        scale = max(Amounts.from_state(state).deviation, 1e-100)
+        errors = self._errors.sum_rows(
+            index, state, (predicted - centre) / scale, (observed - centre) / scale, rows.weights
+        )
+        if index == 0:
+            return np.pad(errors, (0, len(WEIGHTS)))
+        totals = sum_totals(self._choose_cap(state), predicted, observed, rows.weights)
+        return PART_WEIGHT * np.append(errors, totals)
+
+    def step(self, index: int, state: State, total: Total) -> State:
+        """Return the tensors that evaluation round `index` changes."""
+        errors, totals = np.split(total.values, [ErrorSums.size])
+        if index == 0:
+            return self._errors.step(index, state, replace(total, values=errors))
+        return {
+            **self._errors.step(index, state, Total(errors / PART_WEIGHT, total.noise_sd / PART_WEIGHT)),
+            "evaluation.totals": totals / PART_WEIGHT,
+            "evaluation.cap": np.array([self._choose_cap(state)]),
+        }
+
+    def _choose_cap(self, state: State) -> float:
+        mean = float(state["level.mean"][0])
+        if not self._study.noise_sd:
+            return LARGEST_CAP * mean
+        noise_sd = self._study.noise_at(SHARES[-1]) / (PART_WEIGHT * WEIGHTS.max())
+        rows_per_noise = float(state["fit.rows"][0]) / (HELD_OUT - 1) / noise_sd
+        return Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)
+
+
+def read_amount_figures(state: State) -> Evaluation:
+    """Return the figures in the sums of completed evaluation rounds."""
+    amounts = Amounts.from_state(state)
+    errors = evaluate_errors(read_error_moments(state), amounts.deviation)
+    cap = float(state["evaluation.cap"][0])
+    noise_sd = float(state["evaluation.noise_sd"][0])
+    lost_share = 0.0  # without noise, the count of the rows above the cap is exact
+    if noise_sd:
+        lost_share = amounts.estimate_lost_share(cap) if state["amounts.magnitudes"].any() else 1.0
+    return add_totals(errors, state["evaluation.totals"], noise_sd, cap, lost_share)
+
+
+def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterator[Notice]:
+    """Yield the most serious reason why the predictions may not add up to the observed total, if there is one."""
+    subject = f"The predictions of {table.target!r}"
+    low, high = evaluation.metrics[RATIO].ends if RATIO in evaluation.metrics else (0.0, math.inf)
+    is_settled = _SETTLED_FACTORS[0] < state["level.last_factor"][0] < _SETTLED_FACTORS[1]
+    if not state["amounts.magnitudes"].any():
+        detail = "Too few positive amounts were counted to find their size."
+        yield Notice("excess-noise", f"{subject} can be far off.", detail, "Use more rows or a larger ε.")
+    elif high < 1 - _TOLERATED or low > 1 + _TOLERATED:
+        side = "low" if high < 1 else "high"
+        yield Notice("clipped-values", f"{subject} are too {side} on average on held-out rows.", remedy=_REMEDY)
+    elif not state["level.completed"][0] or not is_settled:
+        detail = "The rounds that set their level are missing, or ended with a large correction."
+        yield Notice("clipped-values", f"{subject} can be far off on average.", detail, _REMEDY)
+    elif Amounts.from_state(state).estimate_lost_share(float(state["level.caps"][0])) > _NOTABLE_LOSS:
+        detail = "Its largest amounts exceed what a bounded sum can count, and noise can move their total either way."
+        yield Notice("clipped-values", f"{subject} may be too low on average.", detail, _REMEDY)
+    elif low <= 0:  # noise can hide a long tail from the histogram, so its silence alone is no evidence
+        detail = "The held-out rows could not confirm their total."
+        yield Notice("clipped-values", f"{subject} may be off on average.", detail, _REMEDY)

@@ -1,0 +1,146 @@
+"""What the log link adds to the additive learner: the unit of the fit, and two rounds that set the level.
+
+Clipped residuals give the curves a good shape, but make all predictions too low. A level round releases only two
+numbers, so it can afford a cap of many times the mean amount. The parent then multiplies all predictions by one factor.
+"""
+
+import math
+
+import numpy as np
+
+from fedbucket.learners.additive.amounts.magnitudes import (
+    CENTRES,
+    LARGEST_CAP,
+    MAGNITUDES,
+    Amounts,
+    count_magnitudes,
+    denoise_magnitudes,
+    describe_amounts,
+)
+from fedbucket.learners.additive.model import CEILING, AdditiveModel
+from fedbucket.learners.additive.nodes import KNOTS, terms_of
+from fedbucket.learners.sums.learner import State, Study, Total
+from fedbucket.protocol.sums import SumRound
+from fedbucket.tables.rows.encoding import Floats
+
+LEVEL = "level"
+_LEVEL_SHARES = (0.2, 0.8)  # of the budget of both level rounds
+_WEIGHTS = np.sqrt([0.9, 0.1])  # of a row's residual and of its prediction
+_NOISE_LIMITS = (0.015, 0.07)  # of a level round, relative to the total amount
+_PREDICTION_CAP = 20.0  # in mean amounts
+_LEAST_PREDICTED = 0.05  # share of the expected total
+_FACTOR_LIMITS = (0.2, 20.0)  # of one round
+_SITE_EFFECT_LIMITS = (-5.0, 5.0)
+_HEADROOM = 2.0  # the largest prediction before the level rounds, over `Amounts.top`
+
+
+class AmountRounds:
+    """The rounds that only a model with the log link has.
+
+    Args:
+        magnitudes_share, level_share: the shares of μ² for the histogram, and for both level rounds.
+    """
+
+    def __init__(self, study: Study, magnitudes_share: float, level_share: float) -> None:
+        self._study = study
+        self._terms = {term.name: term for term in terms_of(study.table)}
+        self.before_fit = (SumRound(MAGNITUDES, len(CENTRES), magnitudes_share),)
+        self.after_fit = tuple(SumRound(LEVEL, len(_WEIGHTS), level_share * share) for share in _LEVEL_SHARES)
+
+    def initial_state(self) -> State:
+        """Return the tensors before the first round."""
+        return {
+            "amounts.magnitudes": np.zeros(len(CENTRES)),
+            "level.completed": np.zeros(1),
+            "level.last_factor": np.ones(1),
+        }
+
+    def take_magnitudes(self, total: Total) -> State:
+        """Return the tensors that the histogram changes."""
+        return {"amounts.magnitudes": denoise_magnitudes(total.extrapolated)}
+
+    def start(self, state: State) -> State:
+        """Return the unit of the fit, its first threshold, and the caps of the first level round."""
+        counts = state["amounts.magnitudes"]
+        if not counts.any():  # the round was void, or noise hides the amounts
+            values, rows = self._read_marginal(state, self._study.table.target)
+            counts = count_magnitudes(values, rows)
+        if not counts.any():
+            counts = np.eye(len(CENTRES))[0]
+        noise_sd = self._study.noise_at(self.before_fit[0].share)
+        amounts = describe_amounts(counts, float(state["fit.rows"][0]), noise_sd)
+        exposure = self._estimate_exposure(state)
+        changed = {
+            "amounts.description": np.array(amounts),
+            "amounts.log_exposure": np.log([exposure]),
+            "fit.target": np.array([math.log(amounts.mean / exposure), 1.0]),
+            CEILING: np.log([_HEADROOM * amounts.top / exposure]),
+            "level.mean": np.array([amounts.mean]),
+        }
+        if self._study.noise_sd:
+            changed["fit.threshold"] = np.array([1 / amounts.positive_share])
+        return changed | {"level.caps": self._choose_caps({**state, **changed}, self.after_fit[0])}
+
+    def localize(self, state: State, client: str | None) -> State:
+        """Return the state in which a site's residuals are relative to its own level.
+
+        One threshold would otherwise clip mainly the sites with large amounts, and so lower their effects.
+        """
+        effects = AdditiveModel.from_state(self._study.table, state).site_effects
+        if client is None or client not in effects or not self._study.noise_sd:
+            return state
+        factors = {site: math.exp(np.clip(effect[0], *_SITE_EFFECT_LIMITS)) for site, effect in effects.items()}
+        factor = factors[client] * len(factors) / sum(factors.values())
+        amounts = Amounts.from_state(state)
+        return {
+            **state,
+            "amounts.description": np.array(amounts._replace(mean=factor * amounts.mean)),
+            "amounts.log_exposure": state["amounts.log_exposure"] + math.log(factor),
+        }
+
+    def sum_level(self, state: State, predicted: Floats, amounts: Floats, weights: Floats) -> Floats:
+        """Return the sums of the residuals and of the predictions, each divided by its cap and clipped to ±1."""
+        caps = np.maximum(state["level.caps"], 1e-100)
+        parts = np.nan_to_num(np.column_stack([amounts - predicted, predicted]))
+        return np.asarray(_WEIGHTS * (weights @ (np.clip(parts, -caps, caps) / caps)), np.float64)
+
+    def step_level(self, index: int, state: State, total: Total) -> State:
+        """Return the model after level round `index`. Absent sites get the factor of the present ones."""
+        rows = float(state["fit.rows"][0])
+        missed, predicted = state["level.caps"] * total.extrapolated.values / _WEIGHTS
+        predicted = max(predicted, _LEAST_PREDICTED * rows * state["level.mean"][0])
+        factor = float(np.clip(1 + missed / predicted, *_FACTOR_LIMITS))
+        changed = {
+            "model.intercept": state["model.intercept"] + math.log(factor),
+            CEILING: state[CEILING] + math.log(factor),
+            "level.mean": np.array([factor * predicted / rows]),
+            "level.completed": state["level.completed"] + 1,
+            "level.last_factor": np.array([factor]),
+        }
+        if index == 0:
+            changed["level.caps"] = self._choose_caps({**state, **changed}, self.after_fit[1])
+        return changed
+
+    def _choose_caps(self, state: State, planned: SumRound) -> Floats:
+        mean = float(state["level.mean"][0])
+        if not self._study.noise_sd:
+            return np.full(len(_WEIGHTS), LARGEST_CAP * mean)
+        rows_per_noise = float(state["fit.rows"][0]) / self._study.noise_at(planned.share)
+        cap = Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)
+        prediction_cap = mean * max(_NOISE_LIMITS[0] * rows_per_noise, _PREDICTION_CAP)
+        return np.array([cap, min(cap, prediction_cap)])
+
+    def _estimate_exposure(self, state: State) -> float:
+        """Return about the mean exposure, by which the fit starts near the mean amount; 1 without an exposure."""
+        name = self._study.table.exposure_column
+        if name is None:
+            return 1.0
+        values, rows = self._read_marginal(state, name)
+        mean = float(rows @ np.maximum(values, 0.0)) / max(float(rows.sum()), 1e-12)
+        return mean if mean > 0 else 1.0
+
+    def _read_marginal(self, state: State, name: str) -> tuple[Floats, Floats]:
+        """Return a column's knots within its learned range, and the rows at each."""
+        term = self._terms[name]
+        low, high = state["model.ranges"][list(self._terms).index(name)]
+        return np.clip(term.knots(state["model.knots"]), low, high), state["model.mass"][term.nodes][:KNOTS]

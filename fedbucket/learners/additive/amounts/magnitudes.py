@@ -1,0 +1,141 @@
+"""The round that counts positive amounts by their order of magnitude, and what the parent reads from the counts.
+
+The range rounds share their budget among all columns, and can lose the few positive values of a target that is mostly
+0. This histogram has the target alone, so that the fit's unit and the later caps are of the right size.
+"""
+
+import math
+from statistics import NormalDist
+from typing import NamedTuple
+
+import numpy as np
+
+from fedbucket.learners.sums.learner import State, Total
+from fedbucket.learners.sums.link import measure_tweedie_loss
+from fedbucket.tables.rows.encoding import Floats
+
+MAGNITUDES = "magnitudes"
+CENTRES = 2.0 ** np.arange(-40, 61)  # of the bins
+_EDGES = math.sqrt(2) * CENTRES[:-1]
+_WINDOW = 5  # bins that are added up to find the bulk of the amounts
+_CLEAR_WINDOW = 4.0  # standard deviations of noise from which a window holds rows
+_CLEAR_BIN = 5.0  # the same for a single bin anywhere
+_CLEAR_NEIGHBOUR = 1.5  # and for a bin beside an occupied one
+_LEAST_NOISE = 1e-3  # rows: stands in for no noise
+_LEAST_TAIL = 0.001  # of the positive amounts: so many outliers do not move the mean
+_HIDDEN_TAIL = 1.5  # the rows in a tail over the counted ones: the last bins vanish in the noise
+_LEAST_LOG_SD = 0.2  # that of values within one bin
+_LEAST_POSITIVE_SHARE = 0.02
+_MOST_DISPERSION = 5.0
+_CAP_STEPS = 20
+_SMALLEST_CAP = 3.0  # in mean amounts
+LARGEST_CAP = 1e4  # also without noise, so that masked sums cannot wrap
+_TAIL_CAUTION = 3.0  # real tails can hold several times as much as a log-normal one
+_NORMAL = NormalDist()
+
+
+class Amounts(NamedTuple):
+    """A rough description of the target, in its own unit.
+
+    Attributes:
+        top: a value that few rows exceed.
+        log_median, log_sd: of a log-normal distribution that matches the upper tail of the positive amounts.
+        dispersion: the variance over the mean deviance. A long tail raises it above 1.
+    """
+
+    mean: float
+    deviation: float
+    positive_share: float
+    top: float
+    log_median: float
+    log_sd: float
+    dispersion: float
+
+    @classmethod
+    def from_state(cls, state: State) -> "Amounts":
+        """Return the description in a global model."""
+        return cls(*state["amounts.description"].tolist())
+
+    def estimate_lost_share(self, cap: float) -> float:
+        """Return the share of the total that a cap on each amount removes, if the tail is log-normal."""
+        log_sd = max(self.log_sd, _LEAST_LOG_SD)
+        distance = (math.log(max(cap, 1e-100)) - self.log_median) / log_sd
+        tail_mean = math.exp(min(self.log_median + log_sd**2 / 2, 200.0))
+        excess = tail_mean * _NORMAL.cdf(log_sd - distance) - cap * _NORMAL.cdf(-distance)
+        lost = max(self.positive_share * excess, 0.0)
+        return lost / (lost + max(self.mean, 1e-100))
+
+    def choose_cap(self, mean: float, rows_per_noise: float, noise_limits: tuple[float, float]) -> float:
+        """Return the cap on each amount that balances the noise of a sum against what the cap removes from it.
+
+        Args:
+            mean: the newest estimate of the mean amount.
+            rows_per_noise: the summed rows per standard deviation of noise in a sum of values up to 1.
+            noise_limits: the least and the most noise of the sum, relative to the total amount.
+        """
+
+        def find_cap(noise: float) -> float:
+            return mean * min(max(noise * rows_per_noise, _SMALLEST_CAP), LARGEST_CAP)
+
+        def estimate_error(noise: float) -> float:
+            return math.hypot(noise, _TAIL_CAUTION * self.estimate_lost_share(find_cap(noise)))
+
+        return find_cap(min(np.linspace(*noise_limits, _CAP_STEPS).tolist(), key=estimate_error))
+
+
+def count_magnitudes(amounts: Floats, weights: Floats) -> Floats:
+    """Return a client's histogram. A row adds 1 to one bin, or nothing if its amount is 0."""
+    bins = np.searchsorted(_EDGES, amounts)
+    return np.asarray(np.bincount(bins, weights * (amounts > 0), len(CENTRES)), np.float64)
+
+
+def denoise_magnitudes(total: Total) -> Floats:
+    """Return the counts of the bins that hold rows, and 0 for the others. All are 0 if noise hides the amounts."""
+    counts = total.values
+    noise_sd = max(total.noise_sd, _LEAST_NOISE)
+    windows = np.convolve(counts, np.ones(_WINDOW), "same")
+    is_occupied = counts > _CLEAR_BIN * noise_sd
+    is_plausible = counts > _CLEAR_NEIGHBOUR * noise_sd
+    if windows.max() > _CLEAR_WINDOW * math.sqrt(_WINDOW) * noise_sd:
+        is_occupied |= is_plausible & (np.abs(np.arange(len(counts)) - windows.argmax()) <= _WINDOW // 2)
+    for _ in range(_WINDOW):
+        is_occupied |= is_plausible & (np.convolve(is_occupied, np.ones(3), "same") > 0)
+    return np.where(is_occupied, counts, 0.0)
+
+
+def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
+    """Return what a histogram with at least one occupied bin says about so many rows."""
+    positives = float(counts.sum())
+    tail = float(np.clip(3 * noise_sd / positives, _LEAST_TAIL, 0.2))
+    shoulder = min(2 * math.sqrt(tail), 0.6)
+    log_top = _find_log_quantile(counts, 1 - tail)
+    log_shoulder = _find_log_quantile(counts, 1 - shoulder)
+    top_score = _NORMAL.inv_cdf(1 - _HIDDEN_TAIL * tail)
+    shoulder_score = _NORMAL.inv_cdf(1 - shoulder)
+    log_sd = max((log_top - log_shoulder) / (top_score - shoulder_score), _LEAST_LOG_SD)
+    log_median = log_top - top_score * log_sd
+
+    values = np.append(0.0, np.minimum(CENTRES, 4 * math.exp(log_top)))
+    shares = np.append(max(rows - positives, 0.0), counts) / max(rows, positives)
+    mean = float(shares @ values)
+    variance = float(shares @ (values / mean - 1) ** 2) + _LEAST_LOG_SD**2
+    losses, _, _ = measure_tweedie_loss(np.zeros(len(values)), values / mean)
+    deviance = 2 * float(shares @ losses) + _LEAST_LOG_SD**2
+    return Amounts(
+        mean=mean,
+        deviation=mean * math.sqrt(variance),
+        positive_share=max(1 - float(shares[0]), _LEAST_POSITIVE_SHARE),
+        top=math.exp(log_top),
+        log_median=log_median,
+        log_sd=log_sd,
+        dispersion=float(np.clip(variance / deviance, 1.0, _MOST_DISPERSION)),
+    )
+
+
+def _find_log_quantile(counts: Floats, share: float) -> float:
+    """Return the logarithm of a quantile, with the logarithms spread evenly within each bin."""
+    cumulative = np.cumsum(counts)
+    wanted = share * cumulative[-1]
+    index = int(np.searchsorted(cumulative, wanted))
+    above = (cumulative[index] - wanted) / counts[index]
+    return float(math.log(CENTRES[index]) + math.log(2) * (0.5 - above))

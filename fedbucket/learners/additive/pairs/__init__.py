@@ -1,0 +1,1 @@
+"""Interactions between two columns: screening the candidates, and fitting the chosen pairs."""

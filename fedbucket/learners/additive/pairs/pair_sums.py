@@ -1,0 +1,145 @@
+"""A client's sums in the rounds that screen and fit interactions.
+
+A row's features over all pairs are scaled to length 1, and its residual lies in [−1, 1]. That holds for any basis,
+pairs and weights that the parent sends, because the length is that of the features which are actually summed.
+"""
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from fedbucket.learners.additive.fit_sums import LARGEST_RESIDUAL, centre_offsets, scale_amounts, standardize
+from fedbucket.learners.additive.model import class_probabilities, read_pairs
+from fedbucket.learners.additive.nodes import Position, Term, interpolate_table
+from fedbucket.learners.additive.pairs.pair_basis import SCREENED, WIDTH, count_features, count_pairs
+from fedbucket.learners.additive.site_effects import SITE
+from fedbucket.learners.sums.learner import State
+from fedbucket.learners.sums.link import measure_tweedie_loss
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
+
+STATISTICS = 0.04  # of a screening round's budget: for the sums of squared residuals and of slopes
+LEVEL = 0.2  # the part of a row's length that keeps the mean prediction of its site right
+CLIPPING = 0.7  # of the additive model's threshold for residuals, which interactions make smaller
+_SHORTEST = 0.2  # added to a row's length in quadrature, so that very average rows do not dominate
+_LARGEST_FEATURE, _LARGEST_WEIGHT = 100.0, 1e6  # that a client accepts from the parent
+
+
+class Parts(NamedTuple):
+    """The weights of the fit, or their gradient.
+
+    Attributes:
+        pairs: shape (pairs, WIDTH, WIDTH).
+        curves: shape (inputs, WIDTH): corrections of the columns' own curves.
+        levels: shape (sites + 1,): corrections of each site's intercept, and of that of rows without a site.
+    """
+
+    pairs: Floats
+    curves: Floats
+    levels: Floats
+
+    def join(self) -> Floats:
+        """Return them as one vector."""
+        return np.concatenate([part.ravel() for part in self])
+
+
+class PairSums:
+    """The layout and the computation of both kinds of sum.
+
+    Attributes:
+        owners: the input of each screened feature.
+        is_screened: shape (features, features): the products in a screening round's sum.
+    """
+
+    def __init__(self, terms: list[Term], target: str, sites: int, *, table: Table | None = None) -> None:
+        self.terms, self._target, self._levels = terms, target, sites + 1
+        self._table = table  # only the log link needs it
+        self.pairs = count_pairs(len(terms))
+        self.owners = np.repeat(np.arange(len(terms)), [count_features(term, SCREENED) for term in terms])
+        self.is_screened = self.owners[:, None] < self.owners
+        self.screening_size = int(self.is_screened.sum()) + 2
+        self.fitting_size = self.pairs * WIDTH**2 + len(terms) * WIDTH + self._levels
+
+    def split(self, values: Floats) -> Parts:
+        """Return views of the parts of a vector of `fitting_size`."""
+        pairs, curves, levels = np.split(values, [self.pairs * WIDTH**2, len(values) - self._levels])
+        return Parts(pairs.reshape(-1, WIDTH, WIDTH), curves.reshape(-1, WIDTH), levels)
+
+    def read_scales(self, state: State) -> tuple[Floats, Floats]:
+        """Return the factors of each pair's and each column's features."""
+        return np.clip(state["pairs.scales"], 0, 1), np.clip(state["pairs.curve_scales"], 0, 1)
+
+    def scale(self, state: State, parts: Parts) -> Parts:
+        """Return each part times the factor of its features."""
+        of_pairs, of_curves = self.read_scales(state)
+        return Parts(of_pairs[:, None, None] * parts.pairs, of_curves[:, None] * parts.curves, LEVEL * parts.levels)
+
+    def screen(self, state: State, rows: Columns, positions: list[Position], scores: Floats) -> Floats:
+        """Return the gradient of each candidate pair at the additive model's `scores`, and the two statistics."""
+        basis = np.clip(state["pairs.screening_basis"], -_LARGEST_FEATURE, _LARGEST_FEATURE)
+        located = zip(self.terms, positions, strict=False)
+        features = [at.interpolate(basis[term.nodes, : count_features(term, SCREENED)]) for term, at in located]
+        candidates = np.triu(state["pairs.candidates"] > 0, 1)
+        squares = _square_lengths(features)
+        lengths = np.sqrt(1e-12 + (squares @ candidates * squares).sum(axis=1))
+        residuals, slopes = _differentiate(self._table, self._target, scores, rows, state, CLIPPING)
+        dense = np.hstack(features)
+        products = dense.T @ (dense * (rows.weights * residuals / lengths)[:, None])
+        gradient = np.where(candidates[np.ix_(self.owners, self.owners)], products, 0.0)[self.is_screened]
+        statistics = np.array([rows.weights @ residuals**2, rows.weights @ slopes])
+        return np.append(math.sqrt(1 - STATISTICS) * gradient, math.sqrt(STATISTICS / 2) * statistics)
+
+    def fit(self, state: State, rows: Columns, positions: list[Position], scores: Floats) -> Floats:
+        """Return the direction in which the weights improve on the additive model's `scores`."""
+        basis = np.clip(state["model.pair_basis"], -_LARGEST_FEATURE, _LARGEST_FEATURE)
+        matrices, pairs = [basis[term.nodes] for term in self.terms], read_pairs(state, len(self.terms))
+        weights = self.scale(state, self.split(np.clip(state["pairs.ahead"], -_LARGEST_WEIGHT, _LARGEST_WEIGHT)))
+        sites = rows.values.get(SITE, np.zeros(len(rows), np.int64))
+        scores = scores + weights.levels[sites]
+        for at, matrix, own in zip(positions, matrices, weights.curves, strict=False):
+            scores += at.interpolate(matrix @ own[:, None])[:, 0]
+        for (first, second), own in zip(pairs, weights.pairs, strict=True):
+            scores += interpolate_table(positions[first], positions[second], matrices[first] @ own @ matrices[second].T)
+
+        features = [at.interpolate(matrix) for at, matrix in zip(positions, matrices, strict=False)]
+        residuals, _ = _differentiate(self._table, self._target, scores, rows, state, CLIPPING)
+        unscaled, _ = _differentiate(self._table, self._target, scores, rows, state, 1.0)
+        residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / self.measure_lengths(state, _square_lengths(features))
+        gradient = Parts(
+            np.array([features[first].T @ (residuals[:, None] * features[second]) for first, second in pairs]),
+            np.array([residuals @ own for own in features]),
+            np.asarray(np.bincount(sites, rows.weights * unscaled, self._levels), np.float64),
+        )
+        return self.scale(state, gradient).join()
+
+    def measure_lengths(self, state: State, squares: Floats) -> Floats:
+        """Return the length of all fitted features of each row, from the squared ones by input, shape (n, inputs)."""
+        of_pairs, of_curves = self.read_scales(state)
+        first, second = read_pairs(state, len(self.terms)).T
+        products = squares[:, first] * squares[:, second]
+        return np.asarray(np.sqrt(_SHORTEST**2 + squares @ of_curves**2 + products @ of_pairs**2))
+
+
+def _square_lengths(features: list[Floats]) -> Floats:
+    return np.column_stack([np.einsum("ij,ij->i", own, own) for own in features])
+
+
+def _differentiate(
+    table: Table | None, target: str, scores: Floats, rows: Columns, state: State, clipping: float
+) -> tuple[Floats, Floats]:
+    """Return each row's residual, from −1 to 1, and its slope relative to the steepest, from 0 to 1."""
+    targets = rows.values[target]
+    if np.issubdtype(targets.dtype, np.integer):
+        risks = class_probabilities(scores[:, None])[:, 1]
+        largest = np.maximum(risks, 1 - risks)  # does not depend on the class, so risks stay calibrated
+        return ((targets == 1) - risks) / largest, 2 * (1 - largest)
+    threshold = clipping * np.clip(state["fit.threshold"][0], 1e-6, LARGEST_RESIDUAL)
+    if table is not None and table.has_log_link:
+        scores, amounts = scale_amounts(scores + centre_offsets(table, rows, state)[:, 0], targets, state)
+        _, residuals, _ = measure_tweedie_loss(scores, amounts)
+        errors = -residuals / threshold
+    else:
+        errors = (standardize(targets, state) - scores) / threshold
+    return np.clip(errors, -1, 1), (np.abs(errors) < 1).astype(np.float64)

@@ -1,0 +1,1 @@
+"""The quality of a PyTorch model: scores, baselines and personalization."""

@@ -1,0 +1,182 @@
+"""Running a model over a split. With the default metrics, memory follows the batch."""
+
+from collections.abc import Iterator, Mapping, Sized
+from typing import Any, NamedTuple, cast
+
+import torch
+from torch import Tensor
+from torch.nn import Module, functional
+from torch.utils.data import Dataset
+
+from fedbucket.learners.neural.data.classes import IGNORED, predicts_next_token, tally_rows
+from fedbucket.learners.neural.data.collation import Batch, collate_examples, load_batches
+from fedbucket.learners.neural.data.structures import (
+    call_model,
+    count_rows,
+    join_rows,
+    list_tensors,
+    map_tensors,
+    mark_row_lists,
+    to_device,
+)
+from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.task import Task
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.records import Metrics
+
+_FEWEST, _MOST = 16, 1024  # examples that are evaluated at a time
+_INPUTS = 2**16  # elements of their inputs: a layer may make a hundred times as many
+_OUTPUTS = 2**22  # elements of their outputs, which for a language model are far more than the inputs
+
+
+class Tally(NamedTuple):
+    """What the default metrics need of a split.
+
+    Attributes:
+        rows: shape (n, 2): per row, the correct and the counted labels. A third column has the summed cross entropy if
+            the model computes its own loss.
+        is_finite: whether any output is a finite number.
+    """
+
+    rows: Tensor
+    is_finite: bool
+
+
+def evaluate(task: Task, module: Module, dataset: Dataset[Any], device: str) -> Metrics:
+    """Return the task's metrics of `module` on all of `dataset`; raises TaskError."""
+    return evaluate_checked(task, module, dataset, device)[0]
+
+
+def evaluate_checked(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[Metrics, bool]:
+    """Return what `evaluate` does, and whether any output is a finite number."""
+    if not task.has_own_metrics:
+        tally = tally_split(task, module, dataset, device)
+        return metrics_of_tally(tally.rows), tally.is_finite
+    output, target = predictions(task, module, dataset, device)
+    return task.metrics(output, target), any(each.isfinite().any() for each in list_tensors(output))
+
+
+def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[Any, Any]:
+    """Return the outputs of `module` for all of `dataset`, and the targets, on the CPU; raises TaskError.
+
+    Where rows differ in length, outputs are padded with 0, and integer targets with -100.
+    Lists with one entry per example are concatenated.
+    """
+    pairs, rows = _collect_batches(task, module, dataset, device)
+    if len(set(rows)) == 1 and not all(isinstance(each, Tensor) for each in pairs[0]):
+        # Only a batch of another size tells a list of rows from a list of several outputs.
+        others, other_rows = _collect_other_size(task, module, dataset, device, rows[0])
+    else:
+        others, other_rows = [], []
+    with task.blamed("evaluation"):
+        outputs, targets = (
+            [mark_row_lists(rows + other_rows, *parts), *parts[1 : len(rows)]]
+            for parts in zip(*pairs, *others, strict=True)
+        )
+        if not count_rows(targets[0]) and len(rows) > 1:
+            raise TaskError(
+                f"{task.path}: collate() gives a {type(targets[0]).__name__} as the targets, which cannot be joined "
+                "across batches: expected tensors, such as a graph's y, or a list with one entry per example"
+            )
+        return join_rows(outputs, rows=rows), join_rows(targets, IGNORED)
+
+
+def _collect_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[list[Any], list[int]]:
+    """Return the output and the targets of each batch, and the batches' sizes."""
+    pairs, rows = [], []
+    for batch, output in run_batches(task, module, dataset, device):
+        pairs.append((map_tensors(Tensor.cpu, _without_cache(output)), batch.targets))
+        rows.append(batch.rows)
+    return pairs, rows
+
+
+def _collect_other_size(
+    task: Task, module: Module, dataset: Dataset[Any], device: str, size: int
+) -> tuple[list[Any], list[int]]:
+    with task.blamed("evaluation"), torch.no_grad():
+        batch, *_ = collate_examples(task, [dataset[0]] * (2 if size == 1 else 1))
+        output = call_model(module, to_device(batch.inputs, device))
+    return [(_without_cache(output), batch.targets)], [batch.rows]
+
+
+def tally_split(
+    task: Task, module: Module, dataset: Dataset[Any], device: str, constant: Tensor | None = None
+) -> Tally:
+    """Return the counts behind the default metrics; raises TaskError.
+
+    Args:
+        constant: scores of shape (classes,) that replace every output.
+    """
+    rows, is_finite = [], False
+    for batch, output in run_batches(task, module, dataset, device):
+        scores, labels = task.align_classes(
+            output, to_device(batch.targets, device), predicts_next_token(module, batch.inputs)
+        )
+        if constant is not None:
+            scores = constant.to(scores).reshape(1, -1, *[1] * (scores.ndim - 2)).expand_as(scores)
+        columns = [tally_rows(scores, labels)]
+        if isinstance(output, Mapping) and output.get("loss") is not None:
+            losses = functional.cross_entropy(scores.float(), labels, reduction="none")
+            columns.append(losses.reshape(len(labels), -1).sum(dim=1, keepdim=True).double())
+        rows.append(torch.cat(columns, dim=1).cpu())
+        is_finite = is_finite or bool(scores.isfinite().any())
+    return Tally(torch.cat(rows), is_finite)
+
+
+def metrics_of_tally(rows: Tensor) -> Metrics:
+    """Return the default metrics of some rows of a `Tally`; NaN if none of their labels counts."""
+    right, counted, *loss = rows.sum(dim=0)
+    return {"accuracy": (right / counted).item()} | ({"loss": (loss[0] / counted).item()} if loss else {})
+
+
+@restores_loss
+def mean_loss(task: Task, module: Module, dataset: Dataset[Any], device: str) -> float:
+    """Return the task's loss, averaged over the batches of `dataset` by their rows; raises TaskError."""
+    total = sum(
+        task.loss(output, to_device(batch.targets, device)).item() * batch.rows
+        for batch, output in run_batches(task, module, dataset, device)
+    )
+    return total / len(cast(Sized, dataset))
+
+
+def run_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) -> Iterator[tuple[Batch, Any]]:
+    """Yield each batch with the model's output, in evaluation mode; raises TaskError."""
+    refuse_empty_split(task, dataset)
+    module.to(device).eval()
+
+    def run(batch: Batch) -> Any:
+        with torch.no_grad():
+            output = call_model(module, to_device(batch.inputs, device))
+        if not list_tensors(output):
+            raise TaskError(
+                f"{task.path}: model() gives a {type(output).__name__}, expected a tensor, or a dict or tuple of "
+                "tensors, as metrics(output, target) takes it"
+            )
+        return output
+
+    with task.blamed("evaluation"):
+        (first,) = collate_examples(task, [dataset[0]])
+        inputs, outputs = (sum(map(Tensor.numel, list_tensors(each))) or 1 for each in (first.inputs, run(first)))
+        size = max(1, min(_MOST, max(_FEWEST, _INPUTS // inputs), _OUTPUTS // outputs))
+        loader = iter(load_batches(task, dataset, batch_size=size))
+    while True:
+        with task.blamed("evaluation"):  # not around the yield, where the caller's own errors would be blamed
+            results = [(batch, run(batch)) for batch in next(loader, [])]
+        if not results:
+            return
+        yield from results
+
+
+def refuse_empty_split(task: Task, dataset: Dataset[Any]) -> None:
+    """Raise TaskError if there is nothing to evaluate on."""
+    if not len(cast(Sized, dataset)):
+        raise TaskError(
+            f"{task.path}: data() gave no examples to evaluate on; expected some, or None for no such split"
+        )
+
+
+def _without_cache(output: Any) -> Any:
+    """Return an output without its parts that hold no tensor, such as a language model's attention cache."""
+    if not isinstance(output, dict):
+        return output
+    return type(output)(**{key: value for key, value in output.items() if list_tensors(value)})

@@ -1,0 +1,43 @@
+"""What local training refuses, by name, before anything is charged: models, weights and metrics that do not fit."""
+
+from math import isfinite
+
+from torch import Tensor
+from torch.nn import Module
+
+from fedbucket.learners.neural.task import Task
+from fedbucket.learners.tasks.code import drop_undefined_metrics as drop_undefined_metrics
+from fedbucket.learners.tasks.code import refuse_unfit_metrics as refuse_unfit_metrics
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError, UnsupportedModel
+from fedbucket.protocol.settings import FederationSettings
+
+
+def refuse_non_finite_weights(module: Module) -> None:
+    """Raise InvalidTensorFile, before anything is charged, for a model with weights that are not finite."""
+    if unfit := [name for name, tensor in module.state_dict().items() if not is_finite(tensor)]:
+        raise InvalidTensorFile(f"the global model holds values that are not finite, in {unfit}; nothing was learned")
+
+
+def refuse_rows_out_of_sight(task: Task, settings: FederationSettings) -> None:
+    """Raise UnsupportedModel if single rows are to be protected in a task that trains itself."""
+    if task.trains_itself and settings.guarantee is not None and settings.guarantee.unit == "example":
+        raise UnsupportedModel(
+            f'{task.path}: privacy.unit = "example" must bound the effect of one row, which is impossible with a '
+            'custom train(): set unit = "client", which protects the update as a whole, or leave train() out'
+        )
+
+
+def refuse_undeclared_rows(task: Task, present: int, settings: FederationSettings, client: str) -> None:
+    """Raise TaskError if a client has more examples than it may, by what is declared and promised."""
+    if settings.guarantee is not None and not settings.may_train_on(client, present):
+        declared, agreed = settings.declared(client).examples, settings.guarantee
+        raise TaskError(
+            f"{task.path}: {declared} examples are declared ([[client]], examples), but there are {present} to train "
+            f"on. The privacy loss of an example could then exceed the agreed ε = {agreed.epsilon:g} "
+            f"({agreed.in_words}): declare more, or cut the data to {declared}"
+        )
+
+
+def is_finite(tensor: Tensor) -> bool:
+    """Return whether all values are: the least and the largest tell it, in a fraction of the time."""
+    return not tensor.numel() or all(isfinite(end.item()) for end in tensor.aminmax())

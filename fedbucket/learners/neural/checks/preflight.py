@@ -1,0 +1,259 @@
+"""The preflight of a PyTorch task: it runs before the first charge, on the task's own initial weights.
+
+`check_task` depends on no row's values, so deployed clients run it. One row can decide `check_rows` and
+`check_own_training`, and a refusal would reveal that, so only a person runs them: in `check`, `approve` and `run`.
+"""
+
+import re
+from collections.abc import Hashable, Sized
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch.nn import Module
+from torch.utils.data import Dataset, Subset
+
+from fedbucket.client.checkpoints import NO_CHECKPOINTS
+from fedbucket.learners.neural.checks.state_checks import (
+    DEPENDS_ON_ORDER,
+    checksum_buffers,
+    compare_buffers,
+    depends_on_order,
+    find_changed_buffers,
+    note_changed_buffers,
+    note_unscaled_inputs,
+)
+from fedbucket.learners.neural.checks.synthetic_checks import COMPARES_ROWS, check_synthetic_rows, check_training_step
+from fedbucket.learners.neural.data.collation import (
+    Batch,
+    compute_loss,
+    is_single_row,
+    load_batches,
+    load_row,
+)
+from fedbucket.learners.neural.data.object_graph import has_only_tensors
+from fedbucket.learners.neural.data.structures import describe_layout, list_tensors, to_device, ungroup_rows
+from fedbucket.learners.neural.frozen_weights import frozen, watch_frozen
+from fedbucket.learners.neural.keras_models import list_keras_notes
+from fedbucket.learners.neural.loss_state import restores_loss
+from fedbucket.learners.neural.model_building import build_trial_model
+from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
+from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
+from fedbucket.learners.neural.per_example.path_choice import PathChooser
+from fedbucket.learners.neural.per_example.slots import HOLE, enough_slots
+from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
+from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
+from fedbucket.learners.neural.privacy.private_training import private_rows
+from fedbucket.learners.neural.task import Task
+from fedbucket.learners.neural.training import derive_seed, digest
+from fedbucket.learners.neural.weights import floating
+from fedbucket.protocol.errors import FedbucketError, TaskError, UnsupportedModel
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+
+_TRIED = 32  # rows, spread evenly over the data
+_REORDERED = 4  # of those rows, which are also tried in reverse order
+_MOST_SHAPES, _MOST_COLLATED_SHAPES = 4, 24  # among those rows, beyond which single rows are faster
+_NO_GRADIENT = 1e-6  # L2 norm of their summed gradients, each clipped to 1
+_MISMATCH = re.compile(r"same dtype|scalar type|Input type|cannot be multiplied|to have \d+ channels")  # of torch
+_NOT_FINITE = "look for NaN in the data, an index beyond its embedding, or BCELoss on numbers outside 0 to 1"
+
+
+@restores_loss
+def check_task(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> list[str]:
+    """Return notes on a task, or raise TaskError. Of `dataset`, only the shapes of a row are used."""
+    check_order(task, dataset, settings, device)
+    return list(_check_shapes(_Trial.of(task, dataset, settings, device)))
+
+
+def check_lost_state(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> list[str]:
+    """Return those notes of `check_task` that name statistics which a private model cannot learn."""
+    trial = _Trial.of(task, dataset, settings, device)
+    module, own = build_trial_model(task, settings, device)
+    return _note_lost_state(trial, GeneralPath(module, task.loss, own.load_base))
+
+
+def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> None:
+    """Raise UnsupportedModel if, on synthetic rows, an example's gradient depends on the example before it.
+
+    It must run before any real row, which could set a global once and for all.
+    """
+    if settings.guarantee is None or settings.guarantee.unit != "example" or device == "mps":
+        return
+    if _depends_on_order(_Trial.of(task, dataset, settings, device)):
+        raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
+
+
+@restores_loss
+def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, client: ClientSettings) -> list[str]:
+    """Return notes on a sample of the real rows, or raise TaskError if private training would learn nothing of them."""
+    if settings.guarantee is None:
+        return []
+    size = len(cast(Sized, dataset))
+    sample = Subset(dataset, np.linspace(0, size - 1, min(size, _TRIED)).astype(int).tolist())
+    module, own = build_trial_model(task, settings, client.device)
+    if settings.guarantee.unit != "example":
+        _check_finite_loss(task, module, sample, client.device)
+        return []
+    if client.device == "mps":
+        return []  # refused by training itself
+    with task.blamed("training"):
+        inputs, targets = private_rows(task, sample, client.device, client.micro_batch)
+        slots = np.arange(enough_slots(len(sample)))
+        sum_rows = bind_rows(module, task.loss, 1.0, client.micro_batch, inputs, targets, own)
+        total = sum_rows(None, np.where(slots < len(sample), slots, HOLE), NO_CHECKPOINTS)
+    zeros = (
+        f"{total.non_finite} of {len(sample)} rows that were tried count as 0, {_explain(task, sum_rows.lazy.error)}"
+    )
+    if 2 * total.non_finite > len(sample):
+        raise TaskError(f"{task.path}: {zeros}; nothing was charged")
+    if sum_rows.lazy.singles:
+        rows = [sum_rows.rows.load(index) for index in range(min(_REORDERED, len(sample)))]
+        with task.blamed("training"):
+            if depends_on_order(GeneralPath(module, task.loss, own.load_base), rows):
+                raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
+    has_none = max(each.norm().item() for each in total.tensors.values()) < _NO_GRADIENT
+    if has_none and _has_gradient_in_batch(task, module, sample, client.device):
+        raise UnsupportedModel(f"{task.path}: {COMPARES_ROWS}; nothing was charged")
+    notes = [zeros] if total.non_finite else []
+    if client.micro_batch is None:
+        notes += _note_shapes(task, sum_rows, PathChooser(GeneralPath(module, task.loss, own.load_base), own))
+    return notes
+
+
+def check_own_training(task: Task, source: str, settings: FederationSettings) -> list[str]:
+    """Run a task's train() once and return notes; raise TaskError if it changes no weight, or changes frozen ones.
+
+    Without privacy and frozen weights it is not run: nothing is spent, and the run reports a model that did not move.
+    """
+    module = task.model(derive_seed(settings.train.seed, "initial weights"))
+    if settings.guarantee is not None:
+        convert_batch_norms(module, settings.train.batch_norm)
+    elif not frozen(module):
+        return []
+    names = list(floating(module))
+
+    def digest_weights() -> str:
+        state = module.state_dict()
+        return digest(state[name].reshape(-1) for name in names)
+
+    before, buffers = digest_weights(), checksum_buffers(module)
+    with watch_frozen(task, module):
+        task.train(module, source, 0)
+    if digest_weights() == before:
+        raise TaskError(
+            f"{task.path}: train() changed no weight of the model, so the federation would learn nothing. Train "
+            "`model` in place, or copy the result into it with load_state_dict(); nothing was charged"
+        )
+    return list(note_changed_buffers(compare_buffers(module, buffers))) if settings.guarantee else []
+
+
+@dataclass(frozen=True)
+class _Trial:
+    """What a check on synthetic rows depends on, so that clients whose rows have equal shapes share one check."""
+
+    task: Task
+    device: str
+    settings_sha256: str
+    layout: Hashable
+    settings: FederationSettings = field(compare=False)
+    like: Row = field(compare=False)
+
+    @classmethod
+    def of(cls, task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> "_Trial":
+        with task.blamed("data()"):
+            like = make_synthetic_row(to_device(load_row(task, dataset, 0)[:2], device))
+        return cls(task, device, settings.sha256, describe_layout(like), settings, like)
+
+
+@lru_cache(maxsize=4)
+def _depends_on_order(trial: _Trial) -> bool:
+    module, own = build_trial_model(trial.task, trial.settings, trial.device)
+    with trial.task.blamed("training"):
+        rows = list(vary_synthetic_rows(trial.like))
+        return depends_on_order(GeneralPath(module, trial.task.loss, own.load_base), rows)
+
+
+@lru_cache(maxsize=4)
+def _check_shapes(trial: _Trial) -> tuple[str, ...]:
+    task, guarantee = trial.task, trial.settings.guarantee
+    module, own = build_trial_model(task, trial.settings, trial.device)
+    general = GeneralPath(module, task.loss, own.load_base)
+    notes = [*check_training_step(task, module), *list_keras_notes(module)]
+    if guarantee is not None:
+        notes += _note_lost_state(trial, general)
+    row = Batch(ungroup_rows(trial.like[0]), ungroup_rows(trial.like[1]), 1)
+    is_per_example = guarantee is not None and guarantee.unit == "example"
+    if is_per_example and trial.device != "mps":
+        with task.blamed("training"):
+            _raise_programming_error(PathChooser(general, own).find_constant_error(trial.like))
+    can_stack = has_only_tensors(row[:2]) and all(each.ndim for each in list_tensors(row))
+    if (is_per_example or frozen(module)) and can_stack:
+        # Among the several rows of one example, a loss may compare rows and weigh classes.
+        check_synthetic_rows(task, module, row, per_example=is_per_example and is_single_row(row))
+    return tuple(notes)
+
+
+def _note_lost_state(trial: _Trial, general: GeneralPath) -> list[str]:
+    with trial.task.blamed("training"):
+        changed = find_changed_buffers(general, vary_synthetic_rows(trial.like))
+        return [*note_changed_buffers(changed), *note_unscaled_inputs(general, trial.like)]
+
+
+def _raise_programming_error(error: BaseException | None) -> None:
+    """Raise the error of all synthetic rows if real rows would have it too: each would count as 0, at the full charge.
+
+    Other errors pass, since a task may need valid values, such as boxes with a positive width.
+    """
+    if error is None:
+        return
+    cause = error.__cause__ or error
+    if isinstance(cause, TypeError | NameError | ImportError) or _MISMATCH.search(str(cause)):
+        raise error
+
+
+def _explain(task: Task, error: BaseException | None) -> str:
+    """Return why rows count as 0, with the task's line if one raised an error."""
+    if error is None:
+        return f"as their gradients are not finite: {_NOT_FINITE}"
+    try:
+        with task.blamed("training"):
+            raise error
+    except FedbucketError as blamed:
+        return f"as {str(blamed).removeprefix(f'{task.path}: ')}"
+
+
+def _check_finite_loss(task: Task, module: Module, sample: Subset[Any], device: str) -> None:
+    """Raise TaskError if the loss is not finite: with unit "client", the whole update would count as 0."""
+    with torch.no_grad(), task.blamed("training"):
+        for parts in load_batches(task, sample, batch_size=8):
+            if not compute_loss(task, module, parts, device).isfinite().all():
+                raise TaskError(
+                    f"{task.path}: the loss of the initial model is not finite, so every update would count as 0: "
+                    f"{_NOT_FINITE}; nothing was charged"
+                )
+
+
+def _has_gradient_in_batch(task: Task, module: Module, sample: Subset[Any], device: str) -> bool:
+    with task.blamed("training"):
+        loss = compute_loss(task, module, next(iter(load_batches(task, sample, batch_size=_TRIED))), device)
+        loss.backward()  # type: ignore[no-untyped-call]
+    return any(each.grad is not None and each.grad.norm() > 1000 * _NO_GRADIENT for each in module.parameters())
+
+
+def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
+    """Return advice where the default, which knows one example at a time, chooses the slower path."""
+    rows, singles = sums.rows, sums.lazy.singles
+    shapes = len({describe_layout(rows.load(index)) for index in range(len(rows))})
+    if shapes == 1 and singles > 1 and chooser.is_vectorised(rows.load(0)):
+        return [
+            "rows of this length are computed one at a time, because such lengths usually vary. If all rows have one "
+            "shape, micro_batch = 64 in client.toml is several times faster"
+        ]
+    if shapes - singles > (_MOST_COLLATED_SHAPES if task.has_own_collate else _MOST_SHAPES):
+        return [
+            "rows differ in shape, and each shape takes a pass of its own: pad to a few lengths. Try micro_batch = 1 "
+            "in client.toml only if almost every example has its own shape"
+        ]
+    return []

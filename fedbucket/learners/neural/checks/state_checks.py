@@ -1,0 +1,111 @@
+"""Preflight checks of what a model remembers from one example to the next."""
+
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+from fedbucket.learners.neural.data.structures import call_model
+from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
+from fedbucket.learners.neural.privacy.batch_norm import lacks_statistics
+from fedbucket.learners.neural.privacy.derived_buffers import list_derived_buffers
+from fedbucket.learners.neural.tensor_digests import checksum_of
+from fedbucket.protocol.visible import visible
+
+DEPENDS_ON_ORDER = (
+    'the gradient of an example depends on the example before it, so unit "example" cannot bound the effect of one. '
+    "The model or its loss keeps state or a random number generator where fedbucket cannot reset it: in a global, a "
+    "class attribute, a closure or compiled code. Remove it, keep it in an attribute of the model, which is reset for "
+    'every example, or use privacy.unit = "client"'
+)
+
+_KEY = b"preflight"
+_SKETCH = 4093  # sums by which a gradient is remembered
+_ROUNDING = 1e-4  # relative; some kernels add in an order that varies
+
+
+def depends_on_order(general: GeneralPath, rows: Sequence[Row]) -> bool:
+    """Return whether any row's gradient, with the same random numbers, changes when the rows come in reverse order."""
+
+    def sketch(inputs: Any, targets: Any) -> Tensor:
+        gradient = general.differentiate(inputs, targets).nan_to_num_(0, 0, 0)
+        whole = len(gradient) // _SKETCH * _SKETCH
+        return torch.cat([gradient[:whole].view(-1, _SKETCH).sum(dim=0), gradient[whole:]])
+
+    with keep_generators(), warnings.catch_warnings(action="ignore"):
+        forwards = [general.run(sketch, row, _KEY) for row in rows]
+        backwards = [general.run(sketch, row, _KEY) for row in reversed(rows)]
+    return any(map(_differ, forwards, reversed(backwards)))
+
+
+def find_changed_buffers(general: GeneralPath, rows: Iterable[Row]) -> set[str]:
+    """Return the buffers that a forward pass on any of the rows changes, except those that are recomputed."""
+    before, changed = checksum_buffers(general.model), set()
+
+    def compare(inputs: Any, _: Any) -> None:
+        call_model(general.model, inputs)
+        changed.update(compare_buffers(general.model, before))
+
+    with keep_generators(), warnings.catch_warnings(action="ignore"):
+        for row in rows:
+            general.run(compare, row, _KEY)
+    return changed
+
+
+def checksum_buffers(module: Module) -> dict[str, object]:
+    """Return a checksum of each dense buffer that is not recomputed from the weights."""
+    derived = list_derived_buffers(module)
+    dense = ((name, each) for name, each in module.named_buffers() if each.layout == torch.strided)
+    return {name: checksum_of(each) for name, each in dense if name not in derived}
+
+
+def compare_buffers(module: Module, before: Mapping[str, object]) -> set[str]:
+    """Return the buffers that have changed since `checksum_buffers`."""
+    return {name for name, checksum in checksum_buffers(module).items() if checksum != before.get(name)}
+
+
+def note_changed_buffers(names: set[str]) -> Iterator[str]:
+    """Yield the warning that private training discards the changes of these buffers, if there are any."""
+    if names:
+        yield (
+            f"training changes buffers that keep their initial values under differential privacy: "
+            f"{visible(', '.join(sorted(names)))}. If the model reads them, its predictions may be wrong: make them "
+            "trained weights or public constants, or compute them in a parametrisation (torch.nn.utils.parametrize)"
+        )
+
+
+def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
+    """Yield a warning if the model leaves the scaling of its input columns to batch normalisation."""
+    layers = {name: layer for name, layer in general.model.named_modules() if lacks_statistics(layer)}
+    if not layers or not all(each.requires_grad for each in general.model.parameters()):
+        return  # the outputs of a frozen base would pass for inputs
+    names: set[str] = set()
+
+    def record(name: str, _: Module, args: tuple[Tensor, ...]) -> None:
+        if args and args[0].ndim == 2 and torch.is_grad_enabled() and not args[0].requires_grad:
+            names.add(name)
+
+    def trace(inputs: Any, _: Any) -> None:
+        for name, layer in layers.items():
+            layer.register_forward_pre_hook(partial(record, name))  # `general.run` removes it
+        call_model(general.model, inputs)
+
+    with keep_generators(), torch.enable_grad(), warnings.catch_warnings(action="ignore"):
+        general.run(trace, row, _KEY)
+    for name in sorted(names):
+        yield (
+            f"batch normalisation of the inputs (layer {name!r}) cannot learn the columns' scales under differential "
+            "privacy, so the model may be much worse. Unless --init gives it trained statistics, remove the layer and "
+            "scale each column by public constants in data()"
+        )
+
+
+def _differ(first: Tensor | None, second: Tensor | None) -> bool:
+    if first is None or second is None:
+        return first is not second
+    return bool((first - second).norm() > _ROUNDING * first.norm())

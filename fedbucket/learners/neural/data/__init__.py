@@ -1,0 +1,1 @@
+"""Loading a task's examples, and collating them into batches."""

@@ -1,0 +1,104 @@
+"""From a task's examples to batches: nested examples, rows of different shapes, and the task's own collate()."""
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.utils.data import DataLoader, Dataset, default_collate
+
+from fedbucket.learners.neural.data.batches import batches, in_memory
+from fedbucket.learners.neural.data.structures import (
+    call_model,
+    describe_layout,
+    group_rows,
+    join_rows,
+    list_leaves,
+    list_tensors,
+    to_device,
+)
+from fedbucket.learners.neural.task import Task
+
+
+class Batch(NamedTuple):
+    """Rows that go through the model together."""
+
+    inputs: Any
+    targets: Any
+    rows: int
+
+
+def tensors_of_task(task: Task, dataset: Dataset[Any]) -> tuple[Tensor, ...] | None:
+    """Return the inputs and targets of all examples if they are two tensors in memory that need no collation."""
+    return None if task.has_own_collate else in_memory(dataset)
+
+
+def load_batches(task: Task, dataset: Dataset[Any], **options: Any) -> Iterable[list[Batch]]:
+    """Yield the batches of `DataLoader(dataset, **options)`, each as the parts that `collate_examples` returns."""
+    if tensors_of_task(task, dataset) is not None:
+        return ([Batch(inputs, targets, len(targets))] for inputs, targets in batches(dataset, **options))
+    return DataLoader(dataset, collate_fn=partial(collate_examples, task), **options)
+
+
+def collate_examples(task: Task, examples: Sequence[Any]) -> list[Batch]:
+    """Return examples as one batch or, if their shapes differ and the task has no collate(), as one per shape.
+
+    Nothing is padded, because only the task knows which padding its model ignores.
+    """
+    if task.has_own_collate:
+        return [Batch(*task.collate(examples), len(examples))]
+    groups: defaultdict[Hashable, list[Any]] = defaultdict(list)
+    for example in examples:
+        pair = tuple(map(_lists_as_tensors, task.split_example(example, "data()")))
+        groups[describe_layout(pair)].append(pair)
+    return [Batch(*default_collate(group), len(group)) for group in groups.values()]  # type: ignore[call-arg]
+
+
+def load_row(task: Task, dataset: Dataset[Any], index: int) -> Batch:
+    """Return one example as a batch of its own, so that its padding depends on no other row.
+
+    If collate() makes several rows of it, they are a `RowGroup`: they have one loss and one gradient.
+    """
+    with task.blamed("data()"):
+        example = dataset[index]
+        if not task.has_own_collate and _is_pair_of_tensors(example):  # the usual case, in a quarter of the time
+            return Batch(torch.stack([example[0]]), torch.stack([example[1]]), 1)
+        (batch,) = collate_examples(task, [example])
+    if is_single_row(batch):
+        return batch
+    return Batch(group_rows(batch.inputs), group_rows(batch.targets), 1)
+
+
+def is_single_row(batch: Batch) -> bool:
+    """Return whether the first dimension of all tensors in a batch is 1."""
+    return all(tensor.shape[:1] == (1,) for tensor in list_tensors(batch))
+
+
+def compute_loss(task: Task, module: Module, parts: Sequence[Batch], device: str) -> Tensor:
+    """Return the mean loss of a batch. Parts whose outputs have one shape share one call of the loss."""
+    pairs = [(call_model(module, to_device(part.inputs, device)), to_device(part.targets, device)) for part in parts]
+    if len(pairs) == 1:
+        return task.loss(*pairs[0])
+    if task.has_own_loss and len({describe_layout(pair, skip=1) for pair in pairs}) == 1:  # it may compare rows
+        return task.loss(*join_rows(pairs))
+    losses = [task.loss(*pair) * part.rows for pair, part in zip(pairs, parts, strict=True)]
+    return torch.stack(losses).sum() / sum(part.rows for part in parts)
+
+
+def _is_pair_of_tensors(example: Any) -> bool:
+    return type(example) is tuple and tuple(map(type, example)) == (Tensor, Tensor)
+
+
+def _lists_as_tensors(value: Any) -> Any:
+    """Return a value with each list of numbers, such as a tokenizer's output, as one tensor."""
+    if isinstance(value, Mapping):
+        return {key: _lists_as_tensors(part) for key, part in value.items()}
+    if isinstance(value, list) and all(isinstance(leaf, int | float) for leaf in list_leaves(value)):
+        return torch.tensor(value)
+    if isinstance(value, tuple | list):
+        parts = [_lists_as_tensors(part) for part in value]
+        return type(value)(*parts) if hasattr(value, "_fields") else tuple(parts)
+    return value

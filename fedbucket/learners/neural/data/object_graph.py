@@ -1,0 +1,74 @@
+"""Finds what an arbitrary Python object holds, such as the tensors of a graph or the attributes of a model."""
+
+import copy
+import logging
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from enum import Enum
+from functools import lru_cache, partial
+from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
+from typing import Any
+
+from torch import Tensor
+
+from fedbucket.learners.neural.data.structures import list_leaves, map_tensors
+
+PLAIN_TYPES = frozenset({bool, int, float, str, bytes, type(None)})
+MISSING = object()  # the value of an attribute that is not set
+
+_SHARED = (type, ModuleType, FunctionType, Enum, logging.Logger)  # they belong to the program, not to one object
+
+
+def walk_objects(root: Any, skip: Callable[[Any], bool] = lambda _: False) -> Iterator[Any]:
+    """Yield `root` and all that it reaches through containers and attributes, but not through classes or functions.
+
+    A mutable object is yielded once, and a plain value wherever it occurs.
+
+    Args:
+        skip: whether an object is neither yielded nor entered.
+    """
+    seen: dict[int, Any] = {}
+    waiting = [root]
+    while waiting:
+        value = waiting.pop()
+        if type(value) in PLAIN_TYPES:
+            yield value
+        elif id(value) not in seen and not isinstance(value, _SHARED) and not skip(value):
+            seen[id(value)] = value
+            yield value
+            waiting += _list_parts(value)
+
+
+@lru_cache(maxsize=1024)
+def list_slots(kind: Any) -> list[str]:
+    """Return the names of the attributes that a class keeps in `__slots__`."""
+    members = (each for base in kind.__mro__ if "__slots__" in vars(base) for each in vars(base).items())
+    return [name for name, member in members if isinstance(member, MemberDescriptorType)]
+
+
+def has_only_tensors(value: Any) -> bool:
+    """Return whether a nested value consists of dicts, tuples, lists and tensors alone."""
+    return all(isinstance(leaf, Tensor) for leaf in list_leaves(value))
+
+
+def replace_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
+    """Return a copy of a value with `function` applied to each tensor, also to those inside objects."""
+    if has_only_tensors(value):
+        return map_tensors(function, value)
+    replaced = {id(each): function(each) for each in walk_objects(value) if isinstance(each, Tensor)}
+    return copy.deepcopy(value, replaced)
+
+
+def _list_parts(value: Any) -> list[Any]:
+    if isinstance(value, MethodType):
+        return [value.__self__]
+    parts = [getattr(value, name, MISSING) for name in list_slots(value.__class__)]
+    if isinstance(value, dict):
+        parts += dict.values(value)
+    elif isinstance(value, list | tuple | set | frozenset | deque):
+        parts += value
+    elif isinstance(value, partial):
+        parts += [value.func, value.args, value.keywords]
+    if type(value) is not OrderedDict and isinstance(getattr(value, "__dict__", None), dict):
+        parts.append(vars(value))
+    return parts

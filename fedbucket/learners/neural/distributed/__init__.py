@@ -1,0 +1,1 @@
+"""One client's private round, divided among the ranks of torchrun."""

@@ -1,0 +1,111 @@
+"""Requests and replies between ranks, over gloo. Only bytes are sent, so nothing is unpickled.
+
+The group is not torch's default one. A task's libraries would find that, and wait for collectives that never come.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import distributed
+from torch.distributed.rendezvous import rendezvous as meet_at
+
+from fedbucket.learners.ranks import Frames
+from fedbucket.protocol.errors import RankLost
+
+_TO_JOIN = timedelta(minutes=10)
+_IDLE = timedelta(days=3650)  # rank 0 may poll or train alone for any time; if it ends, its connections close
+
+
+class RankGroup:
+    """One rank's connections. At rank 0 it implements `Ranks`, and the other ranks call `serve`.
+
+    Args:
+        rendezvous: the file in which the ranks exchange their addresses; None for torchrun's TCP store.
+        timeout: seconds that rank 0 waits for another rank.
+
+    Raises:
+        RankLost: the ranks could not connect.
+    """
+
+    def __init__(self, rank: int, size: int, rendezvous: Path | None, timeout: float, restarts: int = 0) -> None:
+        self.size = size
+        self._timeout = _IDLE if rank else timedelta(seconds=timeout)
+        self._unread: set[int] = set()
+        self._failure: str | None = None
+        with self._report_loss("the ranks could not connect"):
+            if rendezvous is None:
+                store, _, _ = next(meet_at("env://", rank, size, timeout=_TO_JOIN))
+            else:
+                store = distributed.FileStore(str(rendezvous), size)  # type: ignore[attr-defined]
+            own_keys = distributed.PrefixStore(f"fedbucket/{restarts}", store)  # type: ignore[attr-defined]
+            self._group: Any = distributed.ProcessGroupGloo(own_keys, rank, size, _TO_JOIN)
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether a rank has been lost."""
+        return self._failure is not None
+
+    def request(self, rank: int, frames: Frames) -> None:
+        """Implement `Ranks.request`."""
+        if rank in self._unread:
+            self.read_reply(rank)
+        self._send(rank, frames)
+        self._unread.add(rank)
+
+    def read_reply(self, rank: int) -> Frames:
+        """Implement `Ranks.read_reply`."""
+        self._unread.discard(rank)
+        return self._receive(rank)
+
+    def dismiss(self) -> None:
+        """End `serve` at the other ranks. If one is lost, the rest end with this process."""
+        with suppress(RankLost):
+            for rank in range(1, self.size):
+                self.request(rank, [])
+                self.read_reply(rank)
+
+    def serve(self, answer: Callable[[Frames], Frames]) -> None:
+        """Reply to the requests of rank 0 until it dismisses this rank; raises RankLost if it ends otherwise."""
+        while frames := self._receive(0):
+            self._send(0, answer(frames))
+        with suppress(RankLost):
+            self._send(0, [])
+
+    def _send(self, rank: int, frames: Frames) -> None:
+        parts = [np.require(frame, requirements=["C", "W"]).reshape(-1).view(np.uint8) for frame in frames]
+        sizes = np.array([len(part) for part in parts], np.int64)
+        self._transfer(self._group.send, rank, [np.array([len(parts)], np.int64), sizes, *parts])
+
+    def _receive(self, rank: int) -> Frames:
+        (count,) = self._transfer(self._group.recv, rank, [np.empty(1, np.int64)])
+        (sizes,) = self._transfer(self._group.recv, rank, [np.empty(count[0], np.int64)])
+        return self._transfer(self._group.recv, rank, [np.empty(size, np.uint8) for size in sizes])
+
+    def _transfer(self, operation: Callable[..., Any], rank: int, arrays: Frames) -> Frames:
+        problem = "rank 0 has ended"
+        if rank:
+            problem = (
+                f"rank {rank} has ended, or has not replied within {self._timeout.total_seconds():g} s "
+                "(torchrun.timeout). Nothing was charged or uploaded for this round: start the job again to resume it"
+            )
+        with self._report_loss(problem):
+            for array in arrays:
+                if array.size:
+                    operation([torch.from_numpy(array)], rank, 0).wait(self._timeout)
+        return arrays
+
+    @contextmanager
+    def _report_loss(self, problem: str) -> Iterator[None]:
+        if self._failure is not None:
+            raise RankLost(self._failure)
+        self._failure = problem  # stays after Ctrl-C too, because half a message cannot be continued
+        try:
+            yield
+        except RuntimeError as error:
+            raise RankLost(problem) from error
+        self._failure = None

@@ -1,0 +1,73 @@
+"""What ranks send each other in a private round. The first frame of a message is JSON, and the others are arrays."""
+
+from typing import Literal
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedbucket._version import __version__
+from fedbucket.learners.neural.privacy.derived_buffers import list_derived_buffers
+from fedbucket.learners.neural.task import Task
+from fedbucket.learners.ranks import Frames
+from fedbucket.protocol.documents import Document
+
+
+class RankRequest(Document):
+    """A request of rank 0. It never names code: a rank finds the task in the client's own agreement or approval.
+
+    Attributes:
+        step: "open" is followed by the federation's settings and the global model. "sum" is followed by the row in each
+            slot of a span and, if they have changed, by `list_changing_tensors`. "close" frees the rows and the model.
+        table, source: with "open", the client's name for the table, and where rank 0 has it.
+        all_slots: with "sum", the number of slots of the whole sum.
+    """
+
+    step: Literal["open", "sum", "close"]
+    table: str = ""
+    source: str = ""
+    all_slots: int = 0
+
+
+class RankReply(Document):
+    """A reply to rank 0. That to "sum" is followed by the span's sum, flat and in float64.
+
+    Attributes:
+        failure: why the request failed.
+        setup: to "open", the rank's `describe_setup`.
+        non_finite, row_error: to "sum", how many examples count as 0, and the last error that one raised.
+    """
+
+    failure: str | None = None
+    setup: dict[str, str] | None = None
+    non_finite: int = 0
+    row_error: str | None = None
+
+
+def pack(*parts: Document | bytes | Tensor) -> Frames:
+    """Return a message with one frame for each part."""
+    frames = []
+    for part in parts:
+        if isinstance(part, Tensor):
+            frames.append(part.detach().cpu().reshape(-1).contiguous().view(torch.uint8).numpy())
+        else:
+            frames.append(np.frombuffer(part if isinstance(part, bytes) else part.to_bytes(), np.uint8))
+    return frames
+
+
+def list_changing_tensors(model: nn.Module) -> list[Tensor]:
+    """Return the tensors that a step of DP-SGD changes, in an order that all ranks share."""
+    trained = [each for each in model.parameters() if each.requires_grad and each.numel()]
+    return [*trained, *map(model.get_buffer, sorted(list_derived_buffers(model)))]
+
+
+def describe_setup(task: Task, model: nn.Module, micro_batch: int | None, rows_sha256: str) -> dict[str, str]:
+    """Return what must be the same at all ranks, by its name in an error message."""
+    return {
+        "version of fedbucket": __version__,
+        "version of torch": str(torch.__version__),
+        "task code": task.version,
+        "order of weights": " ".join(name for name, each in model.named_parameters() if each.requires_grad),
+        "micro_batch": str(micro_batch),
+        "rows": rows_sha256,
+    }

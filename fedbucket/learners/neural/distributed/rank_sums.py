@@ -1,0 +1,152 @@
+"""Rank 0's side of a clipped sum that ranks divide.
+
+Rank 0 draws the one secret sample and its slots, and gives each rank a span of whole micro-batches. Every slot is in
+exactly one span, and spans depend on public sizes alone. An example is thus computed in the same place of the same
+micro-batch as in one process, and only the order of a float64 sum differs, which `clipped_sum.rounding` covers.
+"""
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import pairwise
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.checkpoints import Checkpoint, Checkpointer
+from fedbucket.learners.neural.distributed.rank_messages import RankReply, RankRequest, list_changing_tensors, pack
+from fedbucket.learners.neural.per_example.clipped_sum import SLOTS, ClippedSum, warn_of_zeros
+from fedbucket.learners.neural.per_example.general_path import allocate_sums
+from fedbucket.learners.neural.per_example.lazy_rows import RowSums
+from fedbucket.learners.neural.per_example.slots import HOLE, Slots
+from fedbucket.learners.neural.snapshots import resume, snapshot
+from fedbucket.learners.ranks import Frames, Ranks
+from fedbucket.protocol.errors import RankLost, RoundClosed, TaskError, TrainingPaused
+
+log = logging.getLogger(__name__)
+
+_SAME_ROWS = (
+    "data() must give every process the same examples in the same order, and the data must not change while a round "
+    "starts. Sort lists of files, seed any shuffle or split, and augment with the global generators of torch, NumPy or "
+    "Python"
+)
+
+
+@contextmanager
+def open_round(ranks: Ranks, assignment: Assignment, table: str, source: str) -> Iterator[None]:
+    """Let the other ranks load the task, the rows and the global model, and free them afterwards."""
+    request = RankRequest(step="open", table=table, source=str(source))
+    _request_all(ranks, pack(request, assignment.settings, assignment.model))
+    try:
+        yield
+    finally:
+        _request_all(ranks, pack(RankRequest(step="close")))
+
+
+def _request_all(ranks: Ranks, frames: Frames) -> None:
+    with suppress(RankLost):  # the next sum raises it again, where a checkpoint can be saved
+        for rank in range(1, ranks.size):
+            ranks.request(rank, frames)
+
+
+@contextmanager
+def save_if_rank_is_lost(saves: Checkpointer, now: Callable[[], Checkpoint]) -> Iterator[None]:
+    """Save the finished steps before RankLost propagates. The job is then shutting down, so a checkpoint is due."""
+    try:
+        yield
+    except RankLost:
+        with suppress(TrainingPaused, RoundClosed):
+            saves.step_done(now)
+        raise
+
+
+def divide_slots(start: int, stop: int, micro_batch: int, ranks: int) -> list[slice]:
+    """Return one span of whole micro-batches for each rank, as equal as possible. Some may be empty.
+
+    Example:
+        >>> [(span.start, span.stop) for span in divide_slots(0, 400, 64, 2)]
+        [(0, 192), (192, 400)]
+    """
+    share = max(1, (stop - start) / (ranks * micro_batch))
+    edges = [min(stop, start + micro_batch * round(rank * share)) for rank in range(ranks)]
+    return [slice(*ends) for ends in pairwise([*edges, stop])]
+
+
+class DividedSums:
+    """What `RowSums` computes, over all ranks and within `open_round`. Each resumes the other's checkpoints.
+
+    Args:
+        setup: rank 0's `describe_setup`, which every rank must match before it is sent a slot.
+    """
+
+    def __init__(self, ranks: Ranks, model: nn.Module, setup: dict[str, str], own: RowSums) -> None:
+        self._ranks, self._model, self._setup, self._own = ranks, model, setup, own
+        self._has_compared = False
+        self._row_error: BaseException | None = None
+
+    def __call__(self, sample: Slots | None, slots: Slots, saves: Checkpointer) -> ClippedSum:
+        """Return the whole sum, never a part of it.
+
+        Raises:
+            RankLost: a rank has ended, or does not reply.
+            TaskError: a rank has other rows or code, or the task failed there.
+        """
+        rows = slots.copy()
+        if sample is not None:
+            rows[slots != HOLE] = sample[slots[slots != HOLE]]
+        total, sums = allocate_sums(self._model)
+        micro_batch, longest_span = self._own.measure_spans()
+        kept = {**sums, SLOTS: torch.from_numpy(rows)}  # shares its memory, so resuming replaces `rows`
+        resumed = resume(saves, kept, None)
+        place = {name: resumed.get(name, 0) for name in ("slots", "non_finite")}
+        now = partial(snapshot, kept, None, place)
+        weights, self._row_error = list_changing_tensors(self._model), None
+        while place["slots"] < len(rows):
+            stop = min(len(rows), place["slots"] + longest_span * self._ranks.size)
+            spans = divide_slots(place["slots"], stop, micro_batch, self._ranks.size)
+            with save_if_rank_is_lost(saves, now):
+                self._compare_setups()
+                part, non_finite = self._sum_spans(rows, spans, weights)
+            total += part  # only now, so that a checkpoint has all of these spans or none
+            place.update(slots=stop, non_finite=place["non_finite"] + non_finite)
+            weights = []
+            saves.step_done(now)
+        warn_of_zeros(place["non_finite"], int((rows != HOLE).sum()), self._row_error)
+        return ClippedSum(sums, place["non_finite"])
+
+    def _sum_spans(self, rows: Slots, spans: list[slice], weights: list[Tensor]) -> tuple[Tensor, int]:
+        request = RankRequest(step="sum", all_slots=len(rows))
+        others = [rank for rank, span in enumerate(spans) if rank and span.stop > span.start]
+        for rank in others:
+            self._ranks.request(rank, pack(request, torch.from_numpy(rows[spans[rank]]), *weights))
+        total, non_finite = self._own.sum_span(rows[spans[0]], len(rows))
+        self._row_error = self._own.lazy.error or self._row_error
+        for rank in others:
+            reply, (part,) = self._read_reply(rank)
+            total += torch.from_numpy(part.view(np.float64)).to(total.device)
+            non_finite += reply.non_finite
+            if reply.row_error is not None:
+                self._row_error = TaskError(f"rank {rank}: {reply.row_error}")
+        return total, non_finite
+
+    def _compare_setups(self) -> None:
+        if self._has_compared:
+            return
+        for rank in range(1, self._ranks.size):
+            theirs = self._read_reply(rank)[0].setup or {}
+            for name, own in self._setup.items():
+                if theirs.get(name) != own:
+                    remedy = _SAME_ROWS if name == "rows" else "Start all ranks again with the same code and settings"
+                    raise TaskError(f"ranks 0 and {rank} differ in their {name}, so nothing was charged. {remedy}")
+        self._has_compared = True
+        log.info("%d ranks have the same rows, and divide them", self._ranks.size)
+
+    def _read_reply(self, rank: int) -> tuple[RankReply, Frames]:
+        header, *arrays = self._ranks.read_reply(rank)
+        reply = RankReply.from_bytes(header.tobytes(), f"the reply of rank {rank}")
+        if reply.failure is not None:
+            raise TaskError(f"rank {rank}: {reply.failure}")
+        return reply, arrays

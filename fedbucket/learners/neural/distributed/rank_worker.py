@@ -1,0 +1,111 @@
+"""A rank other than 0: it sums the clipped gradients of the slots that it is sent. It has no ledger and no noise."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from fedbucket.client.data import client_source
+from fedbucket.client.device import check_device
+from fedbucket.client.privacy.noise import Source
+from fedbucket.learners.built_in import task_file
+from fedbucket.learners.neural.checks.examples import training_data
+from fedbucket.learners.neural.distributed.rank_messages import (
+    RankReply,
+    RankRequest,
+    describe_setup,
+    list_changing_tensors,
+    pack,
+)
+from fedbucket.learners.neural.model_building import GlobalModels
+from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
+from fedbucket.learners.neural.per_example.supported_layers import start_training
+from fedbucket.learners.neural.privacy.batch_norm import hold_statistics
+from fedbucket.learners.neural.privacy.private_training import digest_rows, private_rows
+from fedbucket.learners.neural.task import Task, first, load_task
+from fedbucket.learners.neural.training import seed_secretly
+from fedbucket.learners.ranks import Frames
+from fedbucket.learners.tasks.code import approved_digest
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+
+
+class RankWorker:
+    """Answers the requests of `rank_sums`.
+
+    Args:
+        folder: what the paths in the client's settings are relative to.
+        cache: a folder for data that lie in a bucket; None on the machine of rank 0, whose copy is read.
+        find_task: returns the task that the client has approved for these settings, or raises ConsentRefused.
+        uniforms: this rank's own secret randomness, for dropout and augmentation.
+    """
+
+    def __init__(
+        self,
+        client: ClientSettings,
+        folder: Path,
+        cache: Path | None,
+        find_task: Callable[[ClientSettings, FederationSettings], str],
+        uniforms: Source,
+    ) -> None:
+        self._client, self._folder, self._cache = client, folder, cache
+        self._find_task, self._uniforms = find_task, uniforms
+        self._models = GlobalModels()
+        self._tasks: dict[tuple[str, Path], Task] = {}
+        self._round: tuple[Task, RowSums] | None = None
+
+    def __call__(self, frames: Frames) -> Frames:
+        """Return the reply to a request. An error that a user can fix is passed to rank 0, which reports it."""
+        try:
+            request = RankRequest.from_bytes(frames[0].tobytes(), "the request of rank 0")
+            if request.step == "sum":
+                return self._sum_span(request.all_slots, frames[1:])
+            self._round = None
+            if request.step == "close":
+                return pack(RankReply())
+            settings = FederationSettings.from_bytes(frames[1].tobytes(), "the settings from rank 0")
+            return self._open_round(request, settings, frames[2].tobytes())
+        except FedbucketError as error:
+            return pack(RankReply(failure=str(error)))
+
+    def _open_round(self, request: RankRequest, settings: FederationSettings, model: bytes) -> Frames:
+        assert settings.guarantee is not None, "only private rounds are divided"
+        client = self._client.with_table(request.table)
+        check_device(client.device, client.id)
+        task = self._load_task(client, settings)
+        if self._cache is None:
+            client = client.model_copy(update={"data": request.source})
+        source = client_source(self._folder, client, self._cache)
+        everything = training_data(task, source, self._folder, may_be_empty=settings.table is not None)
+        dataset = first(everything, settings.declared(client.id).examples)
+        module, own = self._models.build(task, settings, model)
+        hold_statistics(module, settings.train.batch_norm)
+        start_training(module.to(client.device), private=True)
+        seed_secretly(self._uniforms)
+        with task.blamed("training"):
+            rows = private_rows(task, dataset, client.device, client.micro_batch)
+            setup = describe_setup(task, module, client.micro_batch, digest_rows(*rows))
+            sums = bind_rows(module, task.loss, settings.guarantee.clip_norm, client.micro_batch, *rows, own)
+        self._round = task, sums
+        return pack(RankReply(setup=setup))
+
+    def _load_task(self, client: ClientSettings, settings: FederationSettings) -> Task:
+        path = task_file(self._folder, self._find_task(client, settings))
+        key = settings.sha256, path
+        if key not in self._tasks:
+            self._tasks = {key: load_task(path, settings.table, approved_digest(settings))}
+        return self._tasks[key]
+
+    def _sum_span(self, all_slots: int, frames: Frames) -> Frames:
+        assert self._round is not None, "rank 0 asks for sums only in a round that has opened"
+        task, sums = self._round
+        slots, *weights = frames
+        if weights:
+            with torch.no_grad():
+                for tensor, frame in zip(list_changing_tensors(sums.model), weights, strict=True):
+                    tensor.copy_(torch.from_numpy(frame).view(tensor.dtype).view(tensor.shape))
+        with task.blamed("training"):
+            total, non_finite = sums.sum_span(slots.view(np.int64), all_slots)
+        row_error = None if sums.lazy.error is None else ascii(sums.lazy.error)
+        return pack(RankReply(non_finite=non_finite, row_error=row_error), total)

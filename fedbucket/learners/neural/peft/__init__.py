@@ -1,0 +1,1 @@
+"""Export of LoRA adapters in the format of Hugging Face's PEFT library."""

@@ -1,0 +1,56 @@
+"""Reads an adapter in the format of Hugging Face PEFT, as initial weights."""
+
+from pathlib import Path
+
+from torch.nn import Module
+
+from fedbucket.learners.neural.peft.peft_export import save_adapter as save_adapter
+from fedbucket.learners.neural.peft.peft_models import OTHER_WEIGHTS, WEIGHTS, find_adapted
+from fedbucket.learners.neural.task import Task
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError
+from fedbucket.protocol.model_file import PERSONALIZED
+
+_SCALING = ("peft_type", "r", "lora_alpha", "use_rslora", "use_dora", "rank_pattern", "alpha_pattern")
+
+
+def load_adapter(task: Task, module: Module, folder: Path) -> None:
+    """Load the adapter in `folder` into the task's model.
+
+    Raises:
+        InvalidTensorFile: the folder has no adapter in safetensors form. A pickled one is never read.
+        TaskError: the task's model has no adapter, or one with other layers or scaling.
+    """
+    adapted = find_adapted(task, module)
+    import peft
+    from safetensors import SafetensorError
+    from safetensors.torch import load_file
+
+    try:
+        given, config = load_file(folder / WEIGHTS), peft.PeftConfig.from_pretrained(str(folder.resolve()))
+        others = load_file(folder / OTHER_WEIGHTS) if (folder / OTHER_WEIGHTS).exists() else {}
+    except (OSError, SafetensorError, ValueError, TypeError) as error:
+        raise InvalidTensorFile(f"{folder}: expected {WEIGHTS} and adapter_config.json: {error}") from error
+    own, own_config = adapted.collect_weights(), adapted.config
+    differences = [
+        f"{name} is {getattr(config, name, None)}, model() has {getattr(own_config, name, None)}"
+        for name in _SCALING
+        if getattr(config, name, None) != getattr(own_config, name, None)
+    ]
+    if unshared := sorted(given.keys() ^ own.keys()) + sorted(others.keys() - module.state_dict().keys()):
+        differences.append(f"{len(unshared)} tensors are on one side only, such as {unshared[0]}")
+    if differences:
+        raise TaskError(f"the adapter in {folder} is not that of {task.path}: {'; '.join(differences)}")
+    with task.blamed(f"loading the adapter in {folder}"):
+        adapted.load_weights(given)
+        module.load_state_dict(others, strict=False)
+
+
+def is_personalized(folder: Path) -> bool:
+    """Return whether the adapter in `folder`, which `load_adapter` has read, was exported from a personalised model."""
+    from safetensors import safe_open
+
+    for path in filter(Path.is_file, (folder / WEIGHTS, folder / OTHER_WEIGHTS)):
+        with safe_open(path, "pt") as file:  # type: ignore[no-untyped-call, unused-ignore]
+            if PERSONALIZED in (file.metadata() or {}):
+                return True
+    return False

@@ -1,0 +1,96 @@
+"""The base on which an exported adapter is loaded: the published model, or the task's own.
+
+PEFT builds the base from the name in adapter_config.json. A published encoder has two classes and no padding token of
+the task's choice there, and its missing layers are drawn at random. The task's own base is then exported too.
+"""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from fedbucket.learners.neural.peft.peft_models import CONFIG, Adapted, find_adapted
+from fedbucket.learners.neural.task import Task
+
+BASE_FOLDER = "base"
+_DECISIVE = ("id2label", "pad_token_id")  # settings of a classifier that change its answers, and none of its weights
+_KEEP_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")  # PiSSA and others move a part of it into the adapter
+_OTHER_SEED = 1
+
+
+def is_classifier(adapted: Adapted) -> bool:
+    """Return whether the base is a Hugging Face classifier."""
+    return type(adapted.base).__name__.endswith("Classification")
+
+
+def load_published_base(adapted: Adapted) -> Any | None:
+    """Return the base as its name gives it; None if it has no name, or a classifier's settings differ."""
+    base = adapted.base
+    if adapted.base_name is None or not hasattr(base, "from_pretrained"):
+        return None
+    try:
+        published = type(base).from_pretrained(
+            adapted.base_name, dtype=base.dtype, revision=adapted.config.revision or "main", local_files_only=True
+        )
+    except (OSError, RuntimeError, TypeError, ValueError):
+        return None
+    is_alike = all(getattr(base.config, key, None) == getattr(published.config, key, None) for key in _DECISIVE)
+    return published if is_alike or not is_classifier(adapted) else None
+
+
+def build_plain_base(task: Task) -> Any:
+    """Return the base as the task builds it, before PEFT changed it. Random weights are drawn anew."""
+    from peft.tuners.tuners_utils import BaseTunerLayer
+    from peft.utils import AuxiliaryTrainingWrapper
+
+    adapted = find_adapted(task, task.model(_OTHER_SEED))
+    base = adapted.base
+    for name, layer in reversed(list(base.named_modules())):
+        if isinstance(layer, BaseTunerLayer):
+            if _changes_base(adapted):
+                layer.merge()
+            base.set_submodule(name, layer.get_base_layer())
+        elif isinstance(layer, AuxiliaryTrainingWrapper):
+            base.set_submodule(name, layer.original_module)
+    if not adapted.is_wrapped and hasattr(base, "delete_adapter"):  # or transformers would save only an adapter
+        for name in list(base.peft_config):
+            base.delete_adapter(name)
+    vars(base).pop("peft_config", None)
+    return base
+
+
+def build_trained_base(task: Task, adapted: Adapted) -> Any:
+    """Return the plain base with the weights that the trained model has, including those that were drawn at random."""
+    base = build_plain_base(task)
+    state = base.state_dict()
+    with torch.no_grad():
+        for name, tensor in adapted.base.state_dict().items():
+            plain = name.replace(".base_layer.", ".").replace(".original_module.", ".")
+            if plain in state and not (".base_layer.weight" in name and _changes_base(adapted)):
+                state[plain].copy_(tensor)
+    return base
+
+
+def save_base(base: Any, written: Path, final: Path) -> None:
+    """Save a base beside its adapter, and name it there.
+
+    Args:
+        written: the folder with the saved adapter.
+        final: where that folder's content will be. PEFT resolves the base's name from the working directory, so the
+            absolute path is recorded.
+    """
+    base.save_pretrained(str(written / BASE_FOLDER))
+    config = json.loads((written / CONFIG).read_text(encoding="utf-8"))
+    config |= {"base_model_name_or_path": str(final.resolve() / BASE_FOLDER), "revision": None}
+    (written / CONFIG).write_text(json.dumps(config, indent=2, sort_keys=True), encoding="utf-8")
+
+
+def names_own_base(folder: Path) -> bool:
+    """Return whether the adapter in `folder` was exported with a base."""
+    config = json.loads((folder / CONFIG).read_text(encoding="utf-8"))
+    return bool(config["base_model_name_or_path"] == str(folder.resolve() / BASE_FOLDER))
+
+
+def _changes_base(adapted: Adapted) -> bool:
+    return getattr(adapted.config, "init_lora_weights", True) not in _KEEP_THE_BASE

@@ -1,0 +1,106 @@
+"""Loads an exported adapter as its user would, and compares it with the trained model on synthetic inputs."""
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedbucket.learners.neural.peft.peft_models import Adapted
+from fedbucket.protocol.visible import visible
+
+_TOKENS = 12
+_TOLERANCE = 1e-4  # relative L2 error; half precision is allowed four times its resolution
+
+
+def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | None:
+    """Return how the adapter in `folder`, loaded onto `base`, differs from the trained model; None if it does not.
+
+    One input cannot reach every weight, so the frozen weights and each adapted layer are compared as well.
+    """
+    from peft import PeftModel
+
+    try:
+        loaded = Adapted("", PeftModel.from_pretrained(base, str(folder), adapter_name=trained.name), trained.name)
+        trained.model.eval()
+        loaded.model.eval()
+        with torch.no_grad():
+            return next(_list_differences(trained, loaded), None)
+    except Exception as error:  # noqa: BLE001 - whatever fails here would fail for the user
+        return f"PEFT cannot load or run it ({type(error).__name__}: {visible(str(error).splitlines()[0][:200])})"
+
+
+def _list_differences(trained: Adapted, loaded: Adapted) -> Iterator[str]:
+    tolerance = max(_TOLERANCE, 4 * max(torch.finfo(dtype).eps for dtype in _list_dtypes(trained.model)))
+    expected = _try_model(trained)
+    if expected is not None:
+        actual = _try_model(loaded, must_run=True) or {}
+        if not all(name in actual and _is_close(each, actual[name], tolerance) for name, each in expected.items()):
+            yield "its outputs differ from the trained model's"
+    state = loaded.base.state_dict()
+    for name, tensor in trained.base.state_dict().items():
+        is_compared = name in state and ".original_module." not in name
+        if is_compared and not _is_close(tensor, state[name], tolerance):
+            yield f"its weight {visible(name)} differs from the trained model's"
+    for name, layer in trained.base.named_modules():
+        inputs = _draw_layer_input(layer)
+        if inputs is not None and not _is_close(layer(inputs), loaded.base.get_submodule(name)(inputs), tolerance):
+            yield f"the outputs of its layer {visible(name)} differ from the trained model's"
+
+
+def _list_dtypes(model: nn.Module) -> set[torch.dtype]:
+    return {each.dtype for each in model.parameters() if each.is_floating_point()}
+
+
+def _is_close(expected: Tensor, actual: Tensor, tolerance: float) -> bool:
+    if expected.shape != actual.shape:
+        return False
+    actual = actual.to(expected)
+    if torch.equal(expected, actual):
+        return True
+    return bool(torch.dist(expected.float(), actual.float()) <= tolerance * expected.float().norm())
+
+
+def _try_model(adapted: Adapted, must_run: bool = False) -> dict[str, Tensor] | None:
+    """Return a Hugging Face model's outputs for a synthetic input; None for a model whose inputs are unknown."""
+    try:
+        output = adapted.model(**_draw_model_inputs(adapted.base))
+    except Exception:
+        if must_run:
+            raise
+        return None
+    parts = output if isinstance(output, Mapping) else dict(enumerate(output))
+    return {str(name): each for name, each in parts.items() if isinstance(each, Tensor)}
+
+
+def _draw_model_inputs(base: Any) -> dict[str, Tensor]:
+    generator, config = torch.Generator().manual_seed(0), base.config
+    if base.main_input_name == "pixel_values":
+        side = getattr(config, "image_size", 64)
+        pixels = torch.randn((1, config.num_channels, side, side), generator=generator)
+        return {"pixel_values": pixels.to(base.device, base.dtype)}
+    tokens = torch.randint(config.vocab_size, (1, _TOKENS), generator=generator).to(base.device)
+    inputs = {"input_ids": tokens, "attention_mask": torch.ones_like(tokens)}
+    if getattr(config, "is_encoder_decoder", False):
+        inputs["decoder_input_ids"] = tokens
+    return inputs
+
+
+def _draw_layer_input(layer: nn.Module) -> Tensor | None:
+    """Return an input for an adapted linear layer or convolution; None for any other layer."""
+    from peft.tuners.tuners_utils import BaseTunerLayer
+
+    if not isinstance(layer, BaseTunerLayer):
+        return None
+    inner: Any = layer.get_base_layer()
+    if isinstance(inner, nn.Conv1d | nn.Conv2d | nn.Conv3d):
+        reach = [size * step for size, step in zip(inner.kernel_size, inner.dilation, strict=True)]
+        shape = (2, inner.in_channels, *reach)
+    elif isinstance(inner, nn.Linear) or type(inner).__name__ == "Conv1D":  # GPT-2's linear layer
+        shape = (2, _TOKENS, getattr(inner, "in_features", len(inner.weight)))
+    else:
+        return None
+    if not inner.weight.is_floating_point():
+        return None
+    return torch.randn(shape, generator=torch.Generator().manual_seed(0)).to(inner.weight)

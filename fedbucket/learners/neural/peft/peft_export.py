@@ -1,0 +1,161 @@
+"""Exports a PEFT adapter, after checking that it gives the trained model's outputs."""
+
+import warnings
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from functools import lru_cache, partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.nn import Module
+
+from fedbucket.files import private_scratch
+from fedbucket.learners.neural.peft.peft_base import (
+    build_plain_base,
+    build_trained_base,
+    is_classifier,
+    load_published_base,
+    save_base,
+)
+from fedbucket.learners.neural.peft.peft_comparison import find_difference
+from fedbucket.learners.neural.peft.peft_models import OTHER_WEIGHTS, Adapted, find_adapted
+from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
+from fedbucket.learners.neural.task import Task, seed_torch
+from fedbucket.learners.neural.weights import arrays_of, floating
+from fedbucket.learners.personalization import NOT_COVERED
+from fedbucket.learners.tasks.normalisation import GROUPS
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.model_file import PERSONALIZED, PRIVACY
+from fedbucket.protocol.settings.train import BatchNormChoice
+from fedbucket.protocol.weights import layout
+from fedbucket.tables.blocks.scratch import staging_folder
+
+_TRIAL_STEP = 0.05  # sd of the change that stands in for training: a new adapter often has no effect at all
+
+
+def save_adapter(
+    task: Task, module: Module, folder: Path, personalized_for: str | None = None, exchanged: Collection[str] = ()
+) -> list[str]:
+    """Write a model's adapter as `PeftModel.from_pretrained` reads it; return the names of the other trained weights.
+
+    Those are written to `OTHER_WEIGHTS` in the same folder.
+
+    Args:
+        personalized_for: the client whose personalised model this is. The weight files then keep its mark, and only
+            their owner can read the files.
+        exchanged: the names in the model's weight file. Frozen weights among them were drawn at random.
+
+    Raises:
+        TaskError: the adapter would not give the model's outputs. No file is written.
+    """
+    adapted = find_adapted(task, module)
+    kept = {*floating(module), *exchanged}
+    others = {name: each for name, each in module.state_dict().items() if name in kept}
+    others = {name: each for name, each in others.items() if not name.startswith(adapted.prefix)}
+    folder.mkdir(parents=True, exist_ok=True)
+    with staging_folder(folder) as scratch, _quiet():  # which only its owner can enter
+        if _write_and_compare(task, adapted, scratch):
+            with task.blamed("saving the base"):
+                save_base(build_trained_base(task, adapted), scratch, folder)
+        if others:
+            (scratch / OTHER_WEIGHTS).write_bytes(layout.dump(arrays_of(others), {}))
+        (folder / OTHER_WEIGHTS).unlink(missing_ok=True)
+        _move_files(scratch, folder, personalized_for)
+    return list(others)
+
+
+@lru_cache(maxsize=1)  # the clients of a local run share a task
+def warn_of_failing_export(task: Task, batch_norm: BatchNormChoice | None = None) -> tuple[str, ...]:
+    """Return a warning if the task's adapter could not be exported after training. No data are used.
+
+    Args:
+        batch_norm: the setting of a private study; None without privacy.
+    """
+    module = task.model(0)
+    if batch_norm is not None:
+        convert_batch_norms(module, batch_norm)
+    with torch.no_grad():
+        for weight in module.parameters():
+            if weight.requires_grad:
+                weight.add_(torch.randn_like(weight), alpha=_TRIAL_STEP)
+    try:
+        with private_scratch() as scratch, _quiet():
+            _write_and_compare(task, find_adapted(task, module), scratch)
+    except TaskError as error:
+        return (f"`export --to peft` will refuse this model after training: {error}",)
+    return ()
+
+
+def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
+    """Write the adapter, and return whether its base must be exported too; raises TaskError if that does not help."""
+    if any(hasattr(layer, GROUPS) for layer in adapted.base.modules()):
+        raise TaskError(
+            f"{task.path}: its batch normalisation is converted to GroupNorm, which a PEFT adapter cannot record: "
+            'use `fedbucket.load`, or train with train.batch_norm = "stored"'
+        )
+    with task.blamed("saving the adapter"):
+        adapted.write(folder)
+
+    def compare(build: Callable[[], Any]) -> str | None:
+        seed_torch(2)  # the user's random weights are not those of the trained model
+        with task.blamed("building the adapter's base"):
+            base = build()
+        return "its base cannot be loaded by name" if base is None else find_difference(adapted, base, folder)
+
+    can_save_base = hasattr(adapted.base, "save_pretrained")
+    is_loaded_by_name = can_save_base and (adapted.base_name is not None or is_classifier(adapted))
+    difference = compare(
+        partial(load_published_base, adapted) if is_loaded_by_name else partial(build_plain_base, task)
+    )
+    if difference is None:
+        return False
+    if can_save_base:
+        difference = compare(partial(build_trained_base, task, adapted))
+    if difference is None:
+        return True
+    raise TaskError(
+        f"{task.path}: the exported adapter would not reproduce the model: {difference}. {_suggest_remedy(adapted)}. "
+        "`fedbucket.load` gives the trained model in any case"
+    )
+
+
+def _suggest_remedy(adapted: Adapted) -> str:
+    method = getattr(adapted.config, "init_lora_weights", True)
+    if isinstance(method, str) and method != "gaussian":
+        return f'PEFT must repeat init_lora_weights="{method}" exactly when it loads an adapter: use True or "pissa"'
+    return "Build the same base in every call of model(), and change the adapter only through its config"
+
+
+@contextmanager
+def _quiet() -> Iterator[None]:
+    """Hide what transformers and PEFT print about the trial copies of a model, and keep torch's random state."""
+    logging: Any = import_module("transformers").logging
+    verbosity, has_bar = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        with warnings.catch_warnings(action="ignore"), torch.random.fork_rng([]):
+            yield
+    finally:
+        logging.set_verbosity(verbosity)
+        if has_bar:
+            logging.enable_progress_bar()
+
+
+def _move_files(scratch: Path, folder: Path, personalized_for: str | None) -> None:
+    for file in [path for path in scratch.rglob("*") if path.is_file()]:
+        if personalized_for is not None:
+            _mark_personalized(file, personalized_for)
+        target = folder / file.relative_to(scratch)
+        target.parent.mkdir(exist_ok=True, parents=True)
+        file.replace(target)
+
+
+def _mark_personalized(file: Path, client: str) -> None:
+    from safetensors.torch import load, save
+
+    if file.suffix == ".safetensors":
+        file.write_bytes(save(load(file.read_bytes()), {"format": "pt", PERSONALIZED: client, PRIVACY: NOT_COVERED}))
+    file.chmod(0o600)

@@ -1,0 +1,128 @@
+"""Finds the PEFT adapter in a task's model, however it was attached, and reads and writes its weights."""
+
+from collections.abc import Mapping
+from copy import deepcopy
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+from torch.nn import Module
+
+from fedbucket.learners.neural.task import Task
+from fedbucket.protocol.errors import TaskError
+
+CONFIG = "adapter_config.json"
+WEIGHTS = "adapter_model.safetensors"
+OTHER_WEIGHTS = "other_weights.safetensors"  # what a task trains beside the adapter, such as a head of its own
+
+_FILE_PREFIX = "base_model.model."  # of the names in an adapter's file
+_HEADS = {"SEQ_CLS": ("classifier", "score"), "TOKEN_CLS": ("classifier", "score"), "QUESTION_ANS": ("qa_outputs",)}
+
+
+@dataclass(frozen=True)
+class Adapted:
+    """The part of a task's model that has an adapter.
+
+    Attributes:
+        prefix: of its weights' names in the whole model.
+        model: a PeftModel, or a model that `add_adapter` or `inject_adapter_in_model` changed in place.
+        name: of the active adapter.
+    """
+
+    prefix: str
+    model: Any
+    name: str
+
+    @property
+    def config(self) -> Any:
+        """The adapter's PeftConfig."""
+        return self.model.peft_config[self.name]
+
+    @property
+    def is_wrapped(self) -> bool:
+        """Whether `model` is a PeftModel."""
+        from peft import PeftModel
+
+        return isinstance(self.model, PeftModel)
+
+    @property
+    def base(self) -> Any:
+        """The base model, with the adapter's layers in it."""
+        return self.model.get_base_model() if self.is_wrapped else self.model
+
+    @property
+    def base_name(self) -> str | None:
+        """The name or folder that the base was loaded from; None if the task builds it."""
+        return self.config.base_model_name_or_path or getattr(self.base, "name_or_path", None) or None
+
+    def collect_weights(self) -> dict[str, Tensor]:
+        """Return the adapter's file by tensor: what PEFT saves, and every other weight of the base that is trained."""
+        from peft import get_peft_model_state_dict
+
+        saved = get_peft_model_state_dict(self.model, adapter_name=self.name)
+        if not self.is_wrapped:
+            saved = {_FILE_PREFIX + name: tensor for name, tensor in saved.items()}
+        prefix = "base_model." if self.config.is_prompt_learning else _FILE_PREFIX
+        addresses = {tensor.data_ptr() for tensor in saved.values()}
+        heads = _HEADS.get(self.config.task_type, ())  # PEFT expects them in the file, trained or not
+        for name, weight in self.base.named_parameters():
+            is_needed = weight.requires_grad or name.partition(".")[0] in heads
+            if is_needed and weight.data_ptr() not in addresses and ".original_module." not in name:
+                saved.setdefault(prefix + name, weight.detach())
+        return dict(saved)
+
+    def load_weights(self, weights: Mapping[str, Tensor]) -> None:
+        """Load what `collect_weights` returns."""
+        from peft import set_peft_model_state_dict
+
+        prefix = "" if self.is_wrapped else _FILE_PREFIX
+        set_peft_model_state_dict(
+            self.model, {name.removeprefix(prefix): each for name, each in weights.items()}, self.name
+        )
+
+    def write(self, folder: Path) -> None:
+        """Write the adapter into a folder, where `PeftModel.from_pretrained` finds it without further arguments."""
+        from safetensors.torch import save_file
+
+        weights = {name: tensor.detach().cpu().contiguous().clone() for name, tensor in self.collect_weights().items()}
+        save_file(weights, folder / WEIGHTS, {"format": "pt"})
+        config = deepcopy(self.config)
+        config.inference_mode, config.base_model_name_or_path = True, self.base_name
+        base_class = {"base_model_class": type(self.base).__name__, "parent_library": type(self.base).__module__}
+        config.save_pretrained(str(folder), auto_mapping_dict=base_class if config.task_type is None else None)
+
+
+def has_adapter(module: Module) -> bool:
+    """Return whether PEFT has changed a model. It imports nothing."""
+    return any(hasattr(part, "peft_config") for part in module.modules())
+
+
+def find_adapted(task: Task, module: Module) -> Adapted:
+    """Return the model's one adapter; raises TaskError if it has none, or several."""
+    try:
+        import peft
+    except ModuleNotFoundError as error:
+        raise TaskError(f"{error.name} is missing: pip install 'fedbucket[lora]'") from error
+    parts: dict[str, Any] = {}
+    for name, part in module.named_modules():
+        prefix = f"{name}." if name else ""
+        is_adapted = isinstance(part, peft.PeftModel) or "peft_config" in vars(part)
+        if is_adapted and not prefix.startswith(tuple(parts)):
+            parts[prefix] = part
+    adapters = [Adapted(prefix, part, name) for prefix, part in parts.items() for name in _list_active(part)]
+    if len(adapters) != 1:
+        raise TaskError(
+            f"{task.path}: expected one active adapter in model(), from get_peft_model() or add_adapter(), found "
+            f"{len(adapters)}. `fedbucket.load` loads any model"
+        )
+    return adapters[0]
+
+
+def _list_active(model: Any) -> list[str]:
+    from peft.tuners.tuners_utils import BaseTunerLayer
+
+    layers = [layer for layer in model.modules() if isinstance(layer, BaseTunerLayer)]
+    if not layers:  # prompt learning changes no layer
+        return list(getattr(model, "active_adapters", ()))
+    return sorted({name for layer in layers for name in layer.active_adapters})

@@ -1,0 +1,151 @@
+"""Batch normalisation under differential privacy, where statistics of the rows can be neither used nor shared.
+
+A layer keeps its stored statistics, or becomes a GroupNorm (Wu and He, 2018). The choice is made once, for global model
+0, whose tensors record it. So all sites follow the same choice, and so does whoever loads a model.
+"""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from math import gcd
+from typing import Any
+
+import torch
+from numpy.typing import NDArray
+from torch import nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+from fedbucket.learners.neural.per_example.supported_layers import start_training, uses_batch_statistics
+from fedbucket.learners.neural.torch_internals import is_batch_norm, is_instance_norm
+from fedbucket.learners.tasks.normalisation import GROUPS
+from fedbucket.protocol.errors import InvalidTensorFile, UnsupportedModel
+from fedbucket.protocol.settings.train import BatchNormChoice
+
+_MOST_GROUPS, _FEWEST_PER_GROUP = 32, 4
+_FEWEST_FEATURES = 3  # normalising two numbers together leaves a sign, and one number nothing
+_UNTRAINED = 1e-4  # largest distance of statistics from their initial 0 and 1
+_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+
+
+def convert_batch_norms(model: nn.Module, choice: BatchNormChoice) -> None:
+    """Prepare an initial model for private training, in place; raises UnsupportedModel if `choice` is impossible."""
+    for layer in _find_untreated(model).values():
+        if _needs_groups(layer, choice):
+            _convert(layer, _count_groups(layer))
+    hold_statistics(model, choice)
+
+
+def hold_statistics(model: nn.Module, choice: BatchNormChoice) -> None:
+    """Make the unconverted layers of a global model use their stored statistics, also in training mode.
+
+    Raises:
+        UnsupportedModel: the model does not follow `choice`.
+    """
+    for name, layer in model.named_modules():
+        if choice == "stored" and hasattr(layer, GROUPS):
+            raise UnsupportedModel(
+                f'train.batch_norm: is "stored", but layer {name!r} has no stored statistics: use "auto" or "group"'
+            )
+    for name, layer in _find_untreated(model).items():
+        if _needs_groups(layer, choice):
+            raise UnsupportedModel(
+                f"layer {name!r}: expected a global model in which this {type(layer).__name__} is converted to "
+                "GroupNorm. The parent converts it if it starts the study with --task, from fedbucket 0.4.0 on, or "
+                "creates a script's study with fedbucket.new_from_model()"
+            )
+        layer.train = partial(_keep_evaluating, layer)
+        layer.training = False
+
+
+def apply_recorded_conversion(model: nn.Module, arrays: Mapping[str, NDArray[Any]]) -> None:
+    """Convert the layers that a weight file records as GroupNorm; raises InvalidTensorFile for impossible groups."""
+    layer: Any
+    for path, layer in model.named_modules():
+        name = f"{path}.{GROUPS}".lstrip(".")
+        if name not in arrays or not (is_batch_norm(layer) or is_instance_norm(layer)):
+            continue
+        groups = arrays[name]
+        if groups.shape or groups.dtype.kind != "i" or groups < 1 or layer.num_features % int(groups):
+            raise InvalidTensorFile(f"{name}: expected one integer that divides the {layer.num_features} channels")
+        _convert(layer, int(groups))
+
+
+def lacks_statistics(layer: nn.Module) -> bool:
+    """Return whether a layer of a private model is a batch normalisation that is converted, or was never trained."""
+    return hasattr(layer, GROUPS) or (is_batch_norm(layer) and _is_untrained(layer))
+
+
+def _find_untreated(model: nn.Module) -> dict[str, Any]:
+    start_training(model, private=True)
+    return {name: layer for name, layer in model.named_modules() if uses_batch_statistics(layer)}
+
+
+def _needs_groups(layer: Any, choice: BatchNormChoice) -> bool:
+    if not layer.track_running_stats or layer.running_var is None:
+        return True
+    if choice != "auto":
+        return choice == "group"
+    if isinstance(layer, nn.BatchNorm1d) and layer.num_features < _FEWEST_FEATURES:
+        return False
+    return _is_untrained(layer)
+
+
+def _is_untrained(layer: Any) -> bool:
+    if layer.running_var is None:
+        return True
+    return bool(max(layer.running_mean.abs().max(), (layer.running_var - 1).abs().max()) < _UNTRAINED)
+
+
+def _count_groups(layer: Any) -> int:
+    channels: int = layer.num_features
+    if is_instance_norm(layer):
+        return channels  # which is what it computes in training mode
+    if isinstance(layer, nn.BatchNorm1d):
+        return 1  # a channel may be a single number
+    return gcd(channels, _MOST_GROUPS, max(1, channels // _FEWEST_PER_GROUP))
+
+
+def _convert(layer: Any, groups: int) -> None:
+    """Change the layer itself, so that its weights, its hooks and all references to it stay."""
+    for name in _STATISTICS:
+        setattr(layer, name, None)
+    layer.track_running_stats = False
+    layer.num_groups, layer.num_channels = groups, layer.num_features
+    layer.register_buffer(GROUPS, torch.tensor(groups))
+    if type(layer).__module__.startswith("torch.nn."):
+        layer.__class__ = nn.GroupNorm
+    elif is_batch_norm(layer):  # a subclass may do more, such as apply an activation
+        layer.forward = partial(_forward_with_groups, layer)
+
+
+def _keep_evaluating(layer: nn.Module, mode: bool = True) -> nn.Module:
+    type(layer).train(layer, mode)
+    layer.training = False
+    return layer
+
+
+def _forward_with_groups(layer: Any, *args: Any, **kwargs: Any) -> Any:
+    with _GroupsForBatches(layer.num_groups) as mode:
+        output = type(layer).forward(layer, *args, **kwargs)
+    if not mode.was_used:
+        raise UnsupportedModel(
+            f"{type(layer).__name__} does not call torch.nn.functional.batch_norm, so it cannot be converted: replace "
+            'it with GroupNorm, or set train.batch_norm = "stored"'
+        )
+    return output
+
+
+class _GroupsForBatches(TorchFunctionMode):
+    """Answers calls of `batch_norm` with `group_norm`."""
+
+    def __init__(self, groups: int) -> None:
+        super().__init__()
+        self._groups, self.was_used = groups, False
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        if function is not functional.batch_norm:
+            return function(*args, **(kwargs or {}))
+        self.was_used = True
+        return functional.group_norm(args[0], self._groups, kwargs["weight"], kwargs["bias"], kwargs["eps"])

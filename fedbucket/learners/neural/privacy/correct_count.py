@@ -1,0 +1,156 @@
+"""The number of correct answers behind a noised accuracy, which one example moves by at most 1."""
+
+import logging
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch.func import vmap
+from torch.nn import Module
+from torch.utils.data import Dataset
+
+from fedbucket.learners.neural.assessment.evaluation import refuse_empty_split
+from fedbucket.learners.neural.data.collation import tensors_of_task
+from fedbucket.learners.neural.data.row_loading import lazy_rows, stacked
+from fedbucket.learners.neural.data.structures import (
+    RowGroup,
+    as_batch,
+    call_model,
+    group_rows,
+    list_tensors,
+    map_tensors,
+    to_device,
+)
+from fedbucket.learners.neural.generators import describe_numpy_and_python, keep_generators
+from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, draw_key
+from fedbucket.learners.neural.per_example.kernel_probe import needs_single_rows
+from fedbucket.learners.neural.per_example.layer_hooks import Taps, one_at_a_time, output_of
+from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained
+from fedbucket.learners.neural.per_example.slots import (
+    DEFAULT_MICRO_BATCH,
+    HOLE,
+    Slots,
+    aligned,
+    hold_threads,
+    micro_batches,
+    seated,
+)
+from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row
+from fedbucket.learners.neural.task import Task
+from fedbucket.protocol.errors import UnsupportedModel
+
+log = logging.getLogger(__name__)
+
+
+def count_correct(
+    task: Task, module: Module, dataset: Dataset[Any], device: str, slots: Slots, own: OwnModel | None = None
+) -> int:
+    """Return on how many examples the largest output is the target's class.
+
+    An example with several rows counts if most of them are right, and outputs that are not finite are wrong. The model
+    sees one example at a time, as far as its code can tell, and each in its slot: no example bears on another's answer,
+    whatever the model does.
+
+    Args:
+        slots: which example sits where; `learners.neural.per_example.slots.random_slots` in production.
+        own: what each example's path is chosen by; None takes the module's present weights.
+
+    Raises:
+        TaskError: as `evaluate`.
+        UnsupportedModel: other shapes than (n, classes) and (n,): one example could move the number by more than 1.
+    """
+    refuse_empty_split(task, dataset)
+    hold_threads()
+    module.to(device).eval()
+    own = own or copy_trained(module)
+    general, key = GeneralPath(module, task.loss, own.load_base), draw_key()
+    is_vectorised = partial(PathChooser(general, own).passes, "accuracy", partial(_try_vectorised, general))
+    if tensors_of_task(task, dataset) is not None:
+        inputs, targets = to_device(stacked(task, dataset), device)
+        if is_vectorised((inputs[:1], targets[:1])):
+            return _count_in_slots(task, general, inputs, targets, slots)
+    correct = 0
+    for _, passes, singles in lazy_rows(task, dataset, device, None).plan_work(slots, is_vectorised):
+        for _, inputs, targets, seats in passes:
+            correct += _count_in_slots(task, general, inputs, targets, seats)
+        if singles:
+            correct += _count_singly(task, general, singles, key)
+    return correct
+
+
+def _try_vectorised(general: GeneralPath, row: Row) -> bool:
+    before = describe_numpy_and_python()
+    with torch.no_grad():
+        _score_pass(general, Taps({}), seated(row[0], np.array([0, HOLE])))
+    return not general.has_own_generators and describe_numpy_and_python() == before
+
+
+def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key: bytes) -> int:
+    """Count on the general path, where an example that raises an error is wrong."""
+
+    def is_right(inputs: Any, targets: Any) -> bool:
+        scores = _find_scores(call_model(general.model, inputs))
+        return bool(_are_right(task, scores[None], group_rows(targets)))
+
+    with keep_generators(), torch.no_grad():
+        answer = general.run(is_right, make_synthetic_row(next(iter(rows.values())), integer=0), b"trial")
+        if answer is None and isinstance(general.error, UnsupportedModel):  # the task has no classes
+            raise general.error
+        answers = [general.run(is_right, row, key + b"/%d" % slot) for slot, row in rows.items()]
+    if None in answers:
+        log.warning("%d validation examples count as wrong. The last error was %r", answers.count(None), general.error)
+    return answers.count(True)
+
+
+def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any, slots: Slots) -> int:
+    taps = Taps({})
+    module = general.model
+    answer = partial(_score_pass, general, taps)
+    correct = 0
+    with torch.no_grad(), task.blamed("evaluation of an empty slot, which holds zeros,"):
+        answer(seated(inputs, np.array([HOLE])))  # or it would fail only where a row is missing, and tell of that
+    size = 1 if needs_single_rows(module, taps.functions, list_tensors(inputs)[0].device) else DEFAULT_MICRO_BATCH
+    for batch in micro_batches(len(slots), size):
+        rows = slots[batch]
+        with torch.no_grad(), task.blamed("evaluation"):
+            outputs = answer(seated(inputs, rows))
+        right = _are_right(task, outputs, seated(targets, rows))
+        correct += int((right.cpu() & torch.from_numpy(rows != HOLE)).sum())
+    return correct
+
+
+def _are_right(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tensor:
+    """Return, for outputs of shape (examples, rows of each, classes), which examples have most of their rows right."""
+    labels = targets.rows if isinstance(targets, RowGroup) else map_tensors(lambda each: each.unsqueeze(1), targets)
+    if outputs.ndim != 3 or not isinstance(labels, torch.Tensor) or labels.shape != outputs.shape[:2]:
+        raise UnsupportedModel(
+            f"{task.path}: a noised accuracy can be shared only if a row has one row of outputs and one class: "
+            f"expected shapes (n, classes) and (n,), got {tuple(outputs.shape[1:])} and "
+            f'{tuple(list_tensors(labels)[0].shape[1:])} for one example; set metrics.share = "none"'
+        )
+    right = (outputs.argmax(dim=2) == labels) & outputs.isfinite().all(dim=2)
+    return 2 * right.sum(dim=1) > right.shape[1]
+
+
+def _score_pass(general: GeneralPath, taps: Taps, inputs: Any) -> torch.Tensor:
+    """Return the outputs of one vectorised pass, which leaves nothing in the model."""
+    module = general.model
+    weights = {name: aligned(p.detach()) for name, p in module.named_parameters()}
+
+    def answer(row: Any) -> torch.Tensor:
+        with one_at_a_time(taps):
+            output = output_of(module, weights, as_batch(row))
+        return _find_scores(output)
+
+    with general.isolate():
+        scores: torch.Tensor = vmap(answer, randomness="different")(inputs)
+    return scores
+
+
+def _find_scores(output: Any) -> torch.Tensor:
+    scores = output.get("logits") if isinstance(output, Mapping) else output
+    if not isinstance(scores, torch.Tensor):
+        raise UnsupportedModel('a noised accuracy needs one tensor of outputs: set metrics.share = "none"')
+    return scores

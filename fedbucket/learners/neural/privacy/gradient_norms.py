@@ -1,0 +1,32 @@
+"""The norms of single examples' gradients before clipping. They are exact, and must not leave a local run."""
+
+from collections.abc import Sized
+from typing import Any, cast
+
+import torch
+from torch.nn import Module
+from torch.utils.data import Dataset
+
+from fedbucket.learners.neural.data.row_loading import lazy_rows
+from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.per_example.general_path import GeneralPath, measure_norm
+from fedbucket.learners.neural.per_example.model_state import LoadBase
+from fedbucket.learners.neural.per_example.supported_layers import start_training
+from fedbucket.learners.neural.task import Task
+
+
+def measure_gradient_norms(
+    task: Task,
+    module: Module,
+    dataset: Dataset[Any],
+    most: int,
+    device: str,
+    micro_batch: int | None = None,
+    load_base: LoadBase | None = None,
+) -> list[float]:
+    """Return the L2 norm of the gradient, over all trained weights, of at most `most` examples drawn at random."""
+    start_training(module.to(device), private=True)
+    sample = torch.randperm(len(cast(Sized, dataset)), generator=torch.Generator().manual_seed(0))[:most].tolist()
+    rows, general = lazy_rows(task, dataset, device, micro_batch), GeneralPath(module, task.loss, load_base)
+    with task.blamed("training"), keep_generators():
+        return [measure_norm(general.run(general.differentiate, rows.load(row), b"%d" % row)) for row in sample]

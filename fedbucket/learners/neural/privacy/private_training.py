@@ -1,0 +1,248 @@
+"""Example-level private training of a PyTorch model: the method that each privacy mechanism's proof assumes.
+
+The mechanism supplies the numbers (clip norm, noise multiplier, steps). The method bounds each example's contribution.
+"""
+
+import random  # noqa: TID251 - only its state is set, for the task's own code
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.utils.data import Dataset
+
+from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
+from fedbucket.client.privacy.mechanisms import Difference, Mechanism
+from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
+from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
+from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.secret_slots import draw_round_slots
+from fedbucket.learners.neural.data.collation import tensors_of_task
+from fedbucket.learners.neural.data.object_graph import PLAIN_TYPES, walk_objects
+from fedbucket.learners.neural.data.structures import describe_layout, join_rows, list_leaves, list_tensors
+from fedbucket.learners.neural.generators import keep_generators
+from fedbucket.learners.neural.per_example.layer_hooks import Loss
+from fedbucket.learners.neural.per_example.lazy_rows import Divide, LazyRows
+from fedbucket.learners.neural.per_example.path_choice import OwnModel
+from fedbucket.learners.neural.per_example.supported_layers import (
+    refuse_batch_statistics,
+    start_training,
+)
+from fedbucket.learners.neural.privacy.convex import full_batch_steps, refuse_unknown_convexity
+from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd, one_step
+from fedbucket.learners.neural.task import Task
+from fedbucket.learners.neural.training import digest, lazy_rows, stacked
+from fedbucket.protocol.errors import UnsupportedModel
+from fedbucket.protocol.settings import FederationSettings
+
+
+@dataclass(frozen=True)
+class Examples:
+    """The training examples and the sources of randomness for private training.
+
+    Attributes:
+        inputs, targets: shapes (n, …), on the model's device; or lazy rows and None.
+        loss: loss(output, target) of a batch.
+        micro_batch: how many examples are held at a time; None to derive it from the model.
+        normals: standard normals for noise.
+        uniforms: uniforms on [0, 1) for secret samples.
+        saves: the checkpoints that training resumes from.
+        round: whose learning rate applies.
+        own: what each example's path is chosen by.
+        divide: spreads each clipped sum over ranks; None in a single process.
+        sha256: the `digest_rows`, if it is known already.
+    """
+
+    inputs: Tensor | LazyRows
+    targets: Tensor | None
+    loss: Loss
+    micro_batch: int | None
+    normals: Source
+    uniforms: Source
+    saves: Checkpointer
+    round: int = 0
+    own: OwnModel | None = None
+    divide: Divide | None = None
+    sha256: str | None = None
+
+
+Method = Callable[[Any, Module, Examples], Difference]
+
+
+def train_privately(mechanism: Mechanism, module: Module, examples: Examples) -> Difference:
+    """Return local − global weights, which `mechanism.release` makes private for one example.
+
+    Raises:
+        UnsupportedModel: the mechanism has no proof for the model or its data.
+        TrainingPaused, RoundClosed: from `examples.saves`.
+    """
+    return _find_method(mechanism)(mechanism, module, examples)
+
+
+def sums_clipped_gradients(settings: FederationSettings) -> bool:
+    """Return whether a federation trains by sums of clipped per-example gradients, which ranks can divide."""
+    guarantee = settings.guarantee
+    if guarantee is None or guarantee.unit != "example":
+        return False
+    return guarantee.mechanism == "dp-sgd" or settings.train.local_epochs == 1
+
+
+def private_rows(
+    task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None
+) -> tuple[Tensor | LazyRows, Tensor | None]:
+    """Return the inputs and targets of `Examples`. Only what is in memory already is stacked."""
+    if tensors_of_task(task, dataset) is None:
+        return lazy_rows(task, dataset, device, micro_batch), None
+    inputs, targets = stacked(task, dataset)
+    return inputs.to(device), targets.to(device)
+
+
+def refuse_unfit_model(task: Task, module: Module, mechanism: Mechanism) -> None:
+    """Raise UnsupportedModel for a model that the mechanism has no proof for."""
+    with task.blamed("model()"):
+        start_training(module, private=True)
+        refuse_batch_statistics(module)
+        if mechanism.privacy.unit != "example":
+            return
+        if _find_method(mechanism) is _train_full_batch and mechanism.settings.train.local_epochs > 1:
+            refuse_unknown_convexity(module, task.has_own_loss)
+
+
+def _find_method(mechanism: Mechanism) -> Method:
+    for kind, method in METHODS.items():
+        if isinstance(mechanism, kind):
+            return method
+    raise UnsupportedModel(
+        f'privacy.mechanism "{mechanism.privacy.mechanism}" cannot protect single examples of a PyTorch task: '
+        'choose another mechanism, or unit = "client"'
+    )
+
+
+def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples) -> Difference:
+    train = mechanism.settings.train.for_round(examples.round, mechanism.settings.rounds)
+    steps = DpSgd(
+        clip_norm=mechanism.privacy.clip_norm,
+        noise_multiplier=mechanism.event.noise_multiplier,
+        sampling_probability=mechanism.event.sampling_probability,
+        steps=mechanism.event.steps,
+        learning_rate=train.learning_rate,
+        declared_examples=mechanism.entry.examples,
+        optimizer=train.optimizer,
+        momentum=train.momentum,
+        proximal_mu=train.proximal_mu,
+        micro_batch=examples.micro_batch,
+        weight_decay=train.weight_decay,
+    )
+    return dp_sgd(
+        module,
+        examples.loss,
+        examples.inputs,
+        examples.targets,
+        steps,
+        normals=examples.normals,
+        uniforms=examples.uniforms,
+        saves=examples.saves,
+        own=examples.own,
+        divide=examples.divide,
+    )
+
+
+def _train_full_batch(mechanism: OrnsteinUhlenbeckMechanism, module: Module, examples: Examples) -> Difference:
+    train, declared = mechanism.settings.train, mechanism.entry.examples
+    inputs, targets = examples.inputs, examples.targets
+    if train.local_epochs > 1:
+        return full_batch_steps(
+            module,
+            *_stack_rows(inputs, targets),
+            learning_rate=train.learning_rate,
+            steps=train.local_epochs,
+            declared=declared,
+            saves=examples.saves,
+        )
+    share = mechanism.privacy.round_share
+    return one_step(
+        module,
+        examples.loss,
+        inputs,
+        targets,
+        learning_rate=train.learning_rate / share,  # divides by the expected size of the sample, never by the real one
+        clip_norm=mechanism.privacy.clip_norm,
+        declared_examples=declared,
+        slots=draw_round_slots(len(inputs), declared, share, examples.uniforms),
+        micro_batch=examples.micro_batch,
+        saves=_bind_checkpoints_to_rows(examples, is_sampled=share < 1),
+        own=examples.own,
+        divide=examples.divide,
+    )
+
+
+def _bind_checkpoints_to_rows(examples: Examples, *, is_sampled: bool) -> Checkpointer:
+    """Return checkpoints that resume only on the same rows. Otherwise a row that moved could count twice."""
+    if examples.saves is NO_CHECKPOINTS:
+        return NO_CHECKPOINTS
+    digest_all = partial(digest_rows, examples.inputs, examples.targets)
+    if is_sampled:  # reading all rows can cost more than the step, so that waits until a checkpoint needs it
+        return examples.saves.with_identity(data_sha256=examples.sha256 or digest_all)
+    return examples.saves.with_identity(data_sha256=examples.sha256 or digest_all())
+
+
+def digest_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> str:
+    """Return the SHA-256 of all rows. Random augmentation is fixed meanwhile, or no checkpoint would ever match."""
+    with _fixed_randomness():
+        return digest(_stream_tensors(inputs, targets))
+
+
+@contextmanager
+def _fixed_randomness() -> Iterator[None]:
+    """Seed the global generators that a data set may draw from, and restore their secret states afterwards."""
+    with keep_generators():
+        torch.default_generator.manual_seed(0)
+        random.seed(0)
+        np.random.seed(0)  # noqa: TID251
+        yield
+
+
+def _stream_tensors(inputs: Tensor | LazyRows, targets: Tensor | None) -> Iterator[Tensor]:
+    if not isinstance(inputs, LazyRows):
+        yield from list_tensors((inputs, targets))
+        return
+    for index in range(len(inputs)):
+        for leaf in list_leaves(inputs.load(index)):
+            for part in walk_objects(leaf) if not isinstance(leaf, Tensor) else [leaf]:
+                yield from _encode_part(part)
+
+
+def _encode_part(part: Any) -> list[Tensor]:
+    """Return flat tensors that hold the content of a tensor, an array or a plain value; none for a container."""
+    if isinstance(part, Tensor) and part.layout != torch.strided:
+        entries = part.to_sparse().coalesce()
+        return [torch.tensor(part.shape), entries.indices().reshape(-1), entries.values().reshape(-1)]
+    if isinstance(part, Tensor):
+        return [torch.tensor(part.shape), part.reshape(-1)]
+    if isinstance(part, np.ndarray | np.generic):
+        return [torch.frombuffer(bytearray(ascii(part.shape).encode() + part.tobytes()), dtype=torch.uint8)]
+    if type(part) in PLAIN_TYPES:
+        return [torch.frombuffer(bytearray(f"{part!a},".encode()), dtype=torch.uint8)]
+    return []
+
+
+def _stack_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> tuple[Tensor, Tensor]:
+    """Return all rows as two tensors, which several full-batch steps need."""
+    rows: list[Any] = (
+        [inputs.load(index) for index in range(len(inputs))] if isinstance(inputs, LazyRows) else [(inputs, targets)]
+    )
+    if len({describe_layout(row) for row in rows}) > 1 or not all(isinstance(part, Tensor) for part in rows[0]):
+        raise UnsupportedModel("train.local_epochs: more than 1 needs rows that are one tensor each, of one shape")
+    stacked_inputs, stacked_targets = join_rows(rows) if len(rows) > 1 else rows[0]
+    return stacked_inputs, stacked_targets
+
+
+METHODS: Mapping[type[Mechanism], Method] = {
+    DpSgdMechanism: _train_dp_sgd,
+    OrnsteinUhlenbeckMechanism: _train_full_batch,
+}

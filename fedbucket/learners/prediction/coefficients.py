@@ -1,0 +1,105 @@
+"""The coefficient table and survival curves of a regression, as a summary records them."""
+
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator
+
+from fedbucket.learners.results.rows import Rows
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.notices import Notice
+from fedbucket.wording import sentence
+
+Ratio = Literal["odds ratio", "rate ratio", "hazard ratio"]
+WARNING = "Warning: "  # starts a note that repeats a notice
+WEIGHTED_ROWS = Notice(
+    "biased-method",
+    "This study uses the private method of version 1, which weights rows by their inputs.",
+    "Unless the model is exactly right, its estimates differ from those of the pooled rows, and its intervals often "
+    "miss these.",
+    "Run a new study with version = 3 and rounds = 25.",
+)
+_NAMED = 8  # terms or columns in a sentence
+
+
+class Coefficient(Document):
+    """One term, in the columns' own units. Fields are None where its interval is `withheld` or it has no ratio."""
+
+    term: str
+    estimate: float
+    standard_error: float | None
+    low: float | None
+    high: float | None
+    p_value: float | None
+    ratio: float | None
+    ratio_low: float | None
+    ratio_high: float | None
+    withheld: str | None = None
+
+
+class CurvePoint(Document):
+    """One point of a group's survival curve, with its pointwise 95 % interval."""
+
+    group: str
+    time: float
+    survival: float
+    low: float
+    high: float
+    at_risk: float
+
+
+class SiteEstimate(Document):
+    """A term of the main input in the fit of one site's own rows, per unit and on the scale of the link."""
+
+    site: str
+    term: str
+    rows: int | None
+    estimate: float | None = None
+    standard_error: float | None = None
+    problem: str | None = None
+
+
+def _as_rows(records: tuple[Any, ...]) -> Rows[Any]:
+    return Rows(records)
+
+
+class Estimates(Document):
+    """The results of a regression.
+
+    Attributes:
+        problem: why there are no coefficients.
+        withheld: why no coefficient has a standard error and an interval.
+        rows, cases: the rows used, and their events, positive cases or total count. With privacy both are noised.
+        log_likelihood, deviance, aic, dispersion: of an exact fit, as in `Goodness`.
+        spreads: how far each numeric input typically lies from its centre.
+        curve_rows: the rows of each curve's group.
+        by_site: with `table.per_site`, each site's own estimates.
+    """
+
+    model: str
+    ratio: Ratio | None
+    rows: int
+    cases: int | None
+    problem: str | None
+    withheld: str | None
+    coefficients: Annotated[tuple[Coefficient, ...], AfterValidator(_as_rows)]
+    grouped_by: str | None
+    curves: Annotated[tuple[CurvePoint, ...], AfterValidator(_as_rows)]
+    notes: tuple[str, ...]
+    log_likelihood: float | None = None
+    deviance: float | None = None
+    aic: float | None = None
+    dispersion: float | None = None
+    spreads: dict[str, float] = {}  # noqa: RUF012 - pydantic copies it
+    curve_rows: dict[str, float] = {}  # noqa: RUF012
+    by_site: tuple[SiteEstimate, ...] = ()
+
+    def split_notes(self) -> tuple[tuple[str, ...], list[Notice]]:
+        """Return the plain notes, and the warnings among them. A summary before 0.4.0 has these nowhere else."""
+        remarks = tuple(note for note in self.notes if not note.startswith(WARNING))
+        warnings = (sentence(note.removeprefix(WARNING)) for note in self.notes if note not in remarks)
+        return remarks, [Notice("recorded", warning) for warning in warnings]
+
+
+def list_some(names: list[str]) -> str:
+    """Return the first few names, and how many more there are."""
+    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")

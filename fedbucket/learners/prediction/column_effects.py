@@ -1,0 +1,55 @@
+"""The effects of columns, pairs of columns and sites on a model's scores, as a summary records them."""
+
+from typing import Literal, Self
+
+from pydantic import model_validator
+
+from fedbucket.protocol.documents import Document
+
+
+class Effect(Document):
+    """What one column adds to the model's scores.
+
+    Attributes:
+        importance: the standard deviation of the effect over the training rows.
+        at: the levels of a category, or the points of a curve that is linear between them (dates in ordinal days).
+        values: for each of `at`, the effect on each score: the log-odds of the second of two classes, each class's
+            logit, the target or, under the log link, its logarithm.
+        otherwise: the effect of a missing value, or of any other category; None if a number stands in for it, or if no
+            rows with another category were counted.
+    """
+
+    column: str
+    kind: Literal["numeric", "date", "category"]
+    importance: float
+    at: tuple[str, ...] | tuple[float, ...]
+    values: tuple[tuple[float, ...], ...]
+    otherwise: tuple[float, ...] | None
+
+
+class PairEffect(Document):
+    """What two columns add to the score together, beyond their own effects.
+
+    Attributes:
+        importance: the standard deviation of the effect, if the columns were independent.
+        at: for each column, its most frequent levels, or evenly spaced quantiles (dates in ordinal days).
+        values: the effect at each point of the first column and then of the second.
+    """
+
+    columns: tuple[str, str]
+    importance: float
+    at: tuple[tuple[str, ...] | tuple[float, ...], tuple[str, ...] | tuple[float, ...]]
+    values: tuple[tuple[float, ...], ...]
+
+    @model_validator(mode="after")
+    def _check_shape(self) -> Self:
+        if not all(self.at) or [len(row) for row in self.values] != [len(self.at[1])] * len(self.at[0]):
+            raise ValueError("expected one value for each combination of points")
+        return self
+
+
+class SiteEffect(Document):
+    """What a site adds to each score, compared with the average site."""
+
+    site: str
+    values: tuple[float, ...]

@@ -1,0 +1,132 @@
+"""A data frame as the text that a CSV file of it would hold, so that both are parsed by the same code."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import date, datetime, time
+from numbers import Real
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedbucket.extras import require_extra
+from fedbucket.files import private_scratch
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
+from fedbucket.tables.formats.cells import number
+from fedbucket.tables.formats.raw import RawColumn, count_days, typed_text
+from fedbucket.tables.formats.reading import Block
+from fedbucket.tables.formats.sources import RawBlock, tidy_names
+from fedbucket.tables.rows.parsing import parse_raw
+
+_ROWS = 50_000  # of a block
+
+
+def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
+    """Yield the model's input columns of a data frame, or of a mapping from names to columns, some rows at a time.
+
+    Raises:
+        TaskError: it has no named columns, lacks one, or its columns differ in length.
+    """
+    columns = _select_columns(table, frame)
+    lengths = {len(values) for values in columns.values()}
+    if len(lengths) > 1:
+        raise TaskError(f"expected columns of one length, got lengths from {min(lengths)} to {max(lengths)}")
+    for start in range(0, lengths.pop(), _ROWS):
+        block = {
+            name: _cells(table.columns.get(name), values[start : start + _ROWS]) for name, values in columns.items()
+        }
+        raw = RawBlock({name: RawColumn(cells) for name, cells in block.items()}, "")
+        yield block if table.version == 1 else parse_raw(table.columns, raw, FileFormat())
+
+
+@contextmanager
+def open_as_file(table: Any, argument: str) -> Iterator[str | Path]:
+    """Yield a path as it is, and a data frame as a private file that lasts for the block."""
+    if isinstance(table, str | Path):
+        yield table
+        return
+    require_extra("parquet")
+    from fedbucket.tables.schema.data_frames import format_frame
+
+    with private_scratch() as scratch:
+        (scratch / argument).write_bytes(format_frame(table, argument))
+        try:
+            yield scratch / argument
+        except TaskError as error:
+            raise TaskError(str(error).replace(str(scratch / argument), argument)) from None
+
+
+def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
+    if not hasattr(frame, "keys") and hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema"):
+        import pyarrow
+
+        whole = pyarrow.table(frame)
+        frame = dict(zip(whole.column_names, whole.columns, strict=True))
+    elif hasattr(frame, "reset_index") and hasattr(frame, "columns"):  # a named index counts as a column
+        frame = frame.reset_index([name for name in frame.index.names if name is not None and name not in frame])
+    if not hasattr(frame, "keys"):
+        raise TaskError(f"expected a data frame or a dict of columns, got {type(frame).__name__}")
+    labels = list(frame.keys())
+    names = _name_columns(table, labels)
+    if missing := [name for name in table.inputs if name not in names]:
+        raise TaskError(f"the data frame lacks columns that the model needs: {', '.join(map(repr, missing))}")
+    if twice := [name for name in table.inputs if names.count(name) > 1]:
+        raise TaskError(f"expected each column once in the data frame, got {twice[0]!r} more than once")
+    columns = {name: frame[labels[names.index(name)]] for name in table.inputs}
+    if single := [
+        name for name, values in columns.items() if isinstance(values, str) or not hasattr(values, "__len__")
+    ]:
+        raise TaskError(f"expected a sequence of values for {single[0]!r}, got a single value: put it in a list")
+    return {name: _list_values(values) for name, values in columns.items()}
+
+
+def _name_columns(table: Table, labels: list[Any]) -> list[str]:
+    """Return each column's name as the model spells it. A column with exactly that name takes precedence."""
+    names = [str(label).strip() for label in labels]
+    absent = sorted(set(table.inputs) - set(names))
+    spellings = dict(zip(tidy_names(absent), absent, strict=True))
+    return [spellings.get(tidy, name) for name, tidy in zip(names, tidy_names(labels), strict=True)]
+
+
+def _list_values(values: Any) -> Any:
+    """Return a column as a sequence of plain values, without a Series' index."""
+    values = getattr(values, "array", values)
+    is_stream = hasattr(values, "__arrow_c_stream__")
+    if not is_stream and not hasattr(getattr(values, "dtype", None), "pyarrow_dtype"):
+        return values
+    import pyarrow
+
+    column = pyarrow.chunked_array(values) if is_stream else pyarrow.array(values)
+    if pyarrow.types.is_float32(column.type):  # as in a study's files, 1.3 stays 1.3 and does not become 1.29999995
+        column = column.cast(pyarrow.string()).cast(pyarrow.float64())
+    return column.to_pylist()
+
+
+def _cells(column: Numeric | Category | Date | None, values: Any) -> list[str]:
+    if isinstance(column, Numeric) and column.duration:
+        return [typed_text(count_days(value)) or _text(value, None) for value in values]
+    if not isinstance(column, Category):
+        return [_text(value, column.format if isinstance(column, Date) else None) for value in values]
+    # pandas reads the level "007" as 7, and "1.50" as 1.5.
+    numbers = [number(level) for level in column.levels]
+    levels = {value: level for value, level in zip(numbers, column.levels, strict=True) if numbers.count(value) == 1}
+    return [(_is_number(value) and levels.get(float(value))) or _text(value, None) for value in values]
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, Real) and not isinstance(value, bool)
+
+
+def _text(value: Any, date_format: str | None) -> str:
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
+    if isinstance(value, np.datetime64):
+        value = value.astype("datetime64[us]").item()
+    if not isinstance(value, date):
+        return "" if value is None else str(value).removesuffix(".0" if _is_number(value) else "")
+    if value != value:  # pandas' NaT
+        return ""
+    if date_format:
+        return value.strftime(date_format)
+    return str(value.date() if isinstance(value, datetime) and value.time() == time() else value)

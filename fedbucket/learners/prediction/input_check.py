@@ -1,0 +1,148 @@
+"""Counts of the cells that a model cannot use as written, over all rows that are scored."""
+
+from collections import Counter
+from collections.abc import Mapping
+from datetime import date
+
+import numpy as np
+
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+from fedbucket.tables.formats.cells import is_absent, word
+from fedbucket.tables.formats.reading import Block
+from fedbucket.tables.rows.columns import Parsed
+from fedbucket.tables.rows.encoding import Floats
+from fedbucket.tables.rows.inclusion import meets_criteria
+from fedbucket.tables.rows.parsing import ParsedCells
+from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
+
+FEWEST_ROWS = 20  # in fewer rows, unusual values may be chance
+_MARGIN = 0.02  # of a learned range, at each end: the ends are noised, and a common value may lie just beyond one
+_NO_WIDTH = 1e-9  # under much noise, a learned range can shrink to the most common value, which reveals no unit
+
+
+class InputCheck:
+    """Counts unknown categories, unreadable cells, missing values and values outside the model's range.
+
+    Args:
+        ranges: the least and largest value that the model knows, by numeric or date column.
+    """
+
+    def __init__(self, table: Table, ranges: Mapping[str, tuple[float, float]]) -> None:
+        self._table, self._ranges = table, ranges
+        self._is_learned = table.uses_sums
+        self._counts: Counter[tuple[str, str]] = Counter()  # by column and kind of cell
+        self._examples: dict[str, str] = {}
+        self._excluded = 0
+        self._unscored: list[str] = []
+        self.rows = 0
+
+    def add(self, block: Block, parsed: Parsed) -> None:
+        """Count the next rows, given as text and as parsed."""
+        rows = len(next(iter(parsed.values())))
+        self.rows += rows
+        self._excluded += rows - int(meets_criteria(self._table, parsed, rows).sum())
+        for name, column in self._table.features.items():
+            cells, is_category = block[name], isinstance(column, Category)
+            if isinstance(column, Category):
+                unused = np.flatnonzero(parsed[name] == len(column.levels))
+            else:
+                unused = np.flatnonzero(np.isnan(parsed[name]))
+                is_later = self._find_later(name, parsed[name])
+                self._counts[name, "later"] += self._count_later(name, parsed[name][is_later])
+                self._counts[name, "outside"] += self._count_outside(name, parsed[name][~is_later])
+            if isinstance(cells, ParsedCells):
+                unknown = list(cells.raw.take(unused[~cells.missing[unused]]).texts())
+            else:
+                texts = (cells[row] for row in unused.tolist())
+                unknown = [text for text in texts if (word(text) if is_category else not is_absent(text))]
+            self._counts[name, "missing"] += len(unused) - len(unknown)
+            self._counts[name, "unknown"] += len(unknown)
+            if unknown:
+                self._examples.setdefault(name, unknown[0][:40])
+
+    def add_unscored(self, reasons: list[str]) -> None:
+        """Count rows that get no prediction, each with its reason."""
+        self._unscored += reasons
+
+    def list_notes(self) -> list[str]:
+        """Return one line for each column and kind of cell that was counted, and one for excluded rows."""
+        notes = [self._describe(name, kind) for (name, kind), count in self._counts.items() if count]
+        if self._unscored:
+            notes.append(f"{len(self._unscored)} of {self.rows} rows have no prediction, such as {self._unscored[0]}")
+        if self._excluded:
+            excluded = "This case does" if self.rows == 1 else f"{self._excluded} of {self.rows} rows do"
+            notes.append(
+                f"{excluded} not meet the study's inclusion criteria "
+                f"({describe_criteria(self._table.include)}): the model was not fitted on such rows"
+            )
+        return notes
+
+    def refuse_mismatch(self, source: str, override: str, remedy: str = "Convert the column") -> None:
+        """Raise TaskError if most values of a numeric or date column are out of range or unreadable.
+
+        Args:
+            source: what the rows are called in the message.
+            override: how the user can score them anyway.
+            remedy: how the user can correct the column.
+        """
+        if self.rows < FEWEST_ROWS:
+            return
+        problems = []
+        for name, (low, high) in self._ranges.items():
+            kinds = ("unknown",) if self._is_learned and high - low < _NO_WIDTH else ("outside", "unknown")
+            counts = {kind: self._counts[name, kind] for kind in kinds}
+            if 2 * sum(counts.values()) > max(self.rows - self._counts[name, "missing"], FEWEST_ROWS):
+                problems += [f"  {self._describe(name, kind)}" for kind, count in counts.items() if count]
+        if problems:
+            heading = f"{source}: most values of a column do not fit the model, probably another unit or format:"
+            raise TaskError("\n".join([heading, *problems, f"{remedy}, or score it as it is with {override}."]))
+
+    def _find_later(self, name: str, values: Floats) -> np.ndarray:
+        """Return which values are calendar dates or years after the model's range. Every model in use meets them."""
+        _, high = self._ranges[name]
+        if isinstance(self._table.columns[name], Date):
+            return (values > high) & (values < date(LAST_YEAR, 1, 1).toordinal())
+        if YEAR_NAME.search(name) and high > FIRST_YEAR:
+            return (values > high) & (values < LAST_YEAR)
+        return np.zeros(len(values), bool)
+
+    def _count_later(self, name: str, values: Floats) -> int:
+        """Count without the margin of a learned range, which over ten years would hide the next two months."""
+        _, high = self._ranges[name]
+        return int(np.count_nonzero(values > high + 0.5))  # the end is noised, and need not be a whole day or year
+
+    def _count_outside(self, name: str, values: Floats) -> int:
+        low, high = self._ranges[name]
+        margin = _MARGIN * (high - low) if self._is_learned else 0.0
+        return int(np.count_nonzero((values < low - margin) | (values > high + margin)))
+
+    def _describe(self, name: str, kind: str) -> str:
+        column, counted = self._table.columns[name], f"{name!r}: {self._counts[name, kind]} of {self.rows} values"
+        if self.rows == 1:
+            counted = f"{name!r} is"
+        if kind == "later":
+            last = format_value(column, self._ranges[name][1])
+            is_extrapolated = self._table.is_regression and getattr(column, "range", None) is None
+            effect = "its trend is extrapolated" if is_extrapolated else "changes since then are not predicted"
+            return f"{counted} later than the model's range (up to {last}): {effect}"
+        if kind == "missing" and name == self._table.exposure_column:
+            return f"{counted} missing: without an exposure there is no prediction"
+        if kind == "missing":
+            return f"{counted} missing"
+        if kind == "outside":
+            low, high = (format_value(column, end) for end in self._ranges[name])
+            return f"{counted} outside the {'learned' if self._is_learned else 'agreed'} range ({low} to {high})"
+        example = f"(such as {self._examples[name]!r})"
+        if isinstance(column, Category):
+            return f"{counted} in an unknown category {example}"
+        expected = f"a date ({column.format or '%Y-%m-%d'})" if isinstance(column, Date) else "a number"
+        return f"{counted} not readable as {expected} and treated as missing {example}"
+
+
+def format_value(column: Numeric | Category | Date, value: float) -> str:
+    """Return a parsed value as people write it: six significant digits, or a date."""
+    if isinstance(column, Date):
+        return date.fromordinal(round(min(max(value, 1), date.max.toordinal()))).isoformat()
+    return f"{float(f'{value:.6g}'):.12g}"

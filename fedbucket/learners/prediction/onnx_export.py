@@ -1,0 +1,180 @@
+"""A table model as ONNX, with its encoding: the inputs are the raw columns.
+
+Each column is one input of shape (n,): float64 for a number, with NaN for a missing one, and strings for a category or
+a date. The outputs are `prediction`, shape (n,), and for a classification `probabilities`, shape (n, classes).
+"""
+
+import json
+from collections.abc import Iterator, Sequence
+from itertools import product
+from unicodedata import normalize
+
+import numpy as np
+from onnx import TensorProto, ValueInfoProto, checker, helper, load_from_string
+
+from fedbucket._version import __version__
+from fedbucket.learners.prediction.onnx_dates import can_parse, parse_dates, parse_iso_dates
+from fedbucket.learners.prediction.onnx_graph import Graph
+from fedbucket.learners.prediction.table_model import TableModel
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric
+from fedbucket.tables.formats.cells import word
+from fedbucket.tables.formats.normalising import level_key, parse_day, parse_number
+from fedbucket.tables.formats.raw import RawColumn
+from fedbucket.tables.formats.sources import RawBlock
+from fedbucket.tables.rows.encoding import ends, parse_level_indices
+from fedbucket.tables.rows.parsing import index_levels, parse_raw
+
+_OPSET = 20  # brought StringSplit and RegexFullMatch
+_IR_VERSIONS = {2: 9, 5: 10}  # by the opset of ai.onnx.ml
+_OLDEST_RUNTIMES = {2: "1.17", 5: "1.21"}  # of onnxruntime, by the same opset
+_CASELESS = ("true", "false", "", "na", "n/a", "nan", "null", "<na>", "#n/a", "?")  # as `cells.word` reads them
+
+
+def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
+    """Return the model as an ONNX file; raises TaskError for a date format that ONNX cannot parse.
+
+    Args:
+        declared: a site's `[file]` section, whose units, codes, category maps and date formats the graph then applies.
+    """
+    graph, table, declared = Graph(), model.table, _effective(model, declared)
+    parsed = {name: _parse(graph, name, column, table.version, declared) for name, column in table.features.items()}
+    scores = model.add_onnx_scores(graph, parsed)
+    inputs = [
+        helper.make_tensor_value_info(name, TensorProto.DOUBLE if kind == "numeric" else TensorProto.STRING, ["rows"])
+        for name, kind in ((name, column.kind) for name, column in table.features.items())
+    ]
+    outputs = _outputs(graph, model, scores)
+    exported = helper.make_model(
+        helper.make_graph(graph.nodes, f"{table.model} model", inputs, outputs, graph.constants),
+        opset_imports=[helper.make_opsetid("", _OPSET), helper.make_opsetid("ai.onnx.ml", graph.ml_opset)],
+        ir_version=_IR_VERSIONS[graph.ml_opset],
+        producer_name="fedbucket",
+        producer_version=__version__,
+    )
+    described = {"table": table.to_bytes().decode(), "privacy": model.privacy}
+    described["inputs"] = "\n".join(describe_inputs(model, declared))
+    described["notices"] = "\n".join(notice.line for notice in model.notices)
+    helper.set_model_props(exported, {"classes": json.dumps(model.classes), **described})
+    checker.check_model(exported)
+    return bytes(exported.SerializeToString())
+
+
+def oldest_runtime(content: bytes) -> str:
+    """Return the oldest version of onnxruntime that runs a file of `to_onnx`."""
+    opsets = {opset.domain: opset.version for opset in load_from_string(content).opset_import}
+    return _OLDEST_RUNTIMES[opsets["ai.onnx.ml"]]
+
+
+def describe_inputs(model: TableModel, declared: FileFormat | None = None) -> Iterator[str]:
+    """Yield one line per input of the graph: what it accepts, and what becomes of anything else."""
+    declared, version = _effective(model, declared), model.table.version
+    for name, column in model.table.features.items():
+        own, codes = declared.column(name), _list_codes(declared, name)
+        if isinstance(column, Numeric):
+            unit = f" in {column.unit}" if column.unit else ""
+            if (own.factor, own.offset) != (1, 0):
+                unit = f" in the site's unit (the graph computes value × {own.factor:g} + {own.offset:g})"
+            accepted = f"float64{unit}; NaN is missing"
+        elif isinstance(column, Category):
+            levels = ", ".join(map(repr, dict.fromkeys([*(own.levels or ()), *column.levels])))
+            cases = " (also in lower, upper or title case)" if version > 1 else ""
+            accepted = f"string, one of {levels}{cases}; other spellings may count as an unknown category"
+        else:
+            form = _date_format(declared, name, column)
+            forms = dict.fromkeys([form or "%Y-%m-%d", *(["%Y-%m-%d"] if version > 1 else [])])
+            accepted = f"string, a date as {' or '.join(forms)}; other spellings may count as missing"
+        source = f" (the file's {own.name!r})" if own.name else ""
+        yield f"{name!r}{source}: {accepted}" + (f"; missing-value codes: {', '.join(codes)}" if codes else "")
+
+
+def _effective(model: TableModel, declared: FileFormat | None) -> FileFormat:
+    """Return the declaration that `predict` applies: version 1 has none."""
+    return declared if declared is not None and model.table.version > 1 else FileFormat()
+
+
+def _list_codes(declared: FileFormat, name: str) -> list[str]:
+    return [*declared.missing, *declared.column(name).missing]
+
+
+def _date_format(declared: FileFormat, name: str, column: Date) -> str | None:
+    return declared.column(name).date_format or declared.date_format or column.format
+
+
+def _parse(graph: Graph, name: str, column: Numeric | Category | Date, version: int, declared: FileFormat) -> str:
+    """Return a column as `tables.columns.Parsed` has it."""
+    if isinstance(column, Category):
+        return graph.look_up(graph.strip(name), _list_spellings(name, column, version, declared), len(column.levels))
+    own, codes = declared.column(name), _list_codes(declared, name)
+    if isinstance(column, Numeric):
+        values = _drop_codes(graph, name, [parse_number(level_key(code), "") for code in codes])
+        if (own.factor, own.offset) != (1, 0):
+            values = graph.op("Add", graph.op("Mul", values, float(own.factor)), float(own.offset))
+        return graph.op("Where", graph.op("IsInf", values), np.nan, values)
+    if not can_parse(form := _date_format(declared, name, column)):
+        raise TaskError(
+            f"ONNX cannot parse the dates of {name!r}, whose format is {form!r}: expected years, months, days "
+            "and times, with a separator beside any month name. Use `fedbucket predict` or `fedbucket.load`"
+        )
+    days = parse_dates(graph, name, form)
+    if version > 1 and form:
+        iso = parse_iso_dates(graph, name)
+        days = graph.op("Where", graph.op("IsNaN", iso), days, iso)
+    return _drop_codes(graph, days, [parse_day(code, form) for code in codes])
+
+
+def _drop_codes(graph: Graph, values: str, codes: Sequence[float]) -> str:
+    """Return the values with NaN for each missing-value code."""
+    for code in codes:
+        if not np.isnan(code):
+            values = graph.op("Where", graph.op("Equal", values, code), np.nan, values)
+    return values
+
+
+def _list_spellings(name: str, column: Category, version: int, declared: FileFormat) -> dict[str, int]:
+    """Return the index of each level, under every spelling that `places` accepts (up to six zeros after a point).
+
+    Of the spellings that version 2 adds, these are listed: lower, upper and title case, in Unicode forms NFC and NFD.
+    """
+    levels = [*column.levels, *(declared.column(name).levels or ()), *_list_codes(declared, name)]
+    spellings = {level.strip() for level in levels}
+    spellings |= {word(level) + ("." + "0" * zeros) * (zeros > 0) for level in levels for zeros in range(7)}
+    for text in _CASELESS:
+        spellings |= set(map("".join, product(*zip(text, text.upper(), strict=True))))
+    cells: Sequence[str] = sorted(spellings)
+    if version > 1:
+        spellings |= index_levels(column.levels)[1].keys()
+        cased = {case(text) for text in spellings for case in (str, str.lower, str.upper, str.title, str.capitalize)}
+        texts = sorted({normalize(form, text) for text in cased for form in ("NFC", "NFD")} | spellings)
+        cells = parse_raw({name: column}, RawBlock({name: RawColumn(texts)}, ""), declared)[name]
+    found = zip(cells, parse_level_indices(column, cells).tolist(), strict=True)
+    return {text: index for text, index in found if index < len(column.levels)}
+
+
+def within_agreed_range(graph: Graph, column: Numeric | Date, values: str, fill: float) -> tuple[str, str]:
+    """Return the values with `fill` for missing ones that have no agreed substitute, and which those are."""
+    if isinstance(column.missing, float):
+        values = graph.op("Where", graph.op("IsNaN", values), column.missing, values)
+    missing = graph.op("IsNaN", values)
+    values = graph.op("Where", missing, fill, values)
+    return values if column.range is None else graph.op("Clip", values, *map(float, ends(column))), missing
+
+
+def _outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfoProto]:
+    def output(name: str, value: str, kind: int, *shape: int) -> ValueInfoProto:
+        while name in model.table.features:
+            name += "_"
+        graph.nodes.append(helper.make_node("Identity", [value], [name]))
+        return helper.make_tensor_value_info(name, kind, ["rows", *shape])
+
+    if not model.classes:
+        if model.table.never_negative and not model.table.is_regression:
+            scores = graph.op("Where", graph.op("Less", scores, 0.0), 0.0, scores)
+        return [output("prediction", graph.op("Squeeze", scores, [1]), TensorProto.DOUBLE)]
+    if model.table.reverses_outputs:
+        scores = graph.op("Gather", scores, [1, 0], axis=1)
+    labels = graph.op("Gather", model.classes, graph.op("ArgMax", scores, axis=1, keepdims=0))
+    return [
+        output("prediction", labels, TensorProto.STRING),
+        output("probabilities", graph.op("Softmax", scores, axis=1), TensorProto.DOUBLE, len(model.classes)),
+    ]

@@ -1,0 +1,47 @@
+"""Scoring a table file into CSV, block by block."""
+
+import csv
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TextIO
+
+import numpy as np
+
+from fedbucket.learners.prediction.input_check import InputCheck
+from fedbucket.learners.prediction.table_model import TableModel
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.visible import escape_formulas
+from fedbucket.tables.rows.parsing import read_blocks_to_score
+
+
+class _LineFeeds:
+    """Ends rows with LF. A writer that is itself set to LF leaves a CR unquoted, where it would start a row."""
+
+    def __init__(self, out: TextIO) -> None:
+        self._out = out
+
+    def write(self, row: str) -> int:
+        return self._out.write(row.removesuffix("\r\n") + "\n")
+
+
+def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], out: TextIO) -> InputCheck:
+    """Write one CSV row per row of the table at `path`, and return the counts of its unusable cells.
+
+    Args:
+        keep: columns of the table to copy in front of the predictions.
+
+    Raises:
+        TaskError: the file is not a table, or lacks a column.
+    """
+    model, path, keep = model.prepare_scoring(path, keep)
+    keep, names = list(dict.fromkeys(keep)), [model.prediction_name, *(f"probability_{name}" for name in model.classes)]
+    if clashing := [name for name in keep if name in names]:
+        raise TaskError(f"cannot keep {clashing[0]!r}: the output has a column of that name. Rename it in {path}")
+    writer, check = csv.writer(_LineFeeds(out)), InputCheck(model.table, model.ranges)
+    writer.writerow(escape_formulas([*keep, *names]))
+    for block, kept in read_blocks_to_score(path, model.table, keep):
+        outputs = model.score_block(block, check)
+        labels = [escape_formulas(model.decide(outputs))] if model.classes else []
+        figures = np.where(np.isnan(outputs), "", outputs.astype(object)) if model.table.encoder else outputs
+        writer.writerows(zip(*map(escape_formulas, kept.values()), *labels, *figures.T.tolist(), strict=True))
+    return check

@@ -1,0 +1,55 @@
+"""Which `[file]` section applies when a model is used."""
+
+from pathlib import Path
+
+from fedbucket.protocol.errors import FedbucketError, SettingsError
+from fedbucket.protocol.settings import Table, read_client, read_toml
+from fedbucket.tables.detect.detection import detect
+from fedbucket.tables.detect.file_section import column_heading, format_declaration, toml_value
+from fedbucket.tables.formats.sources import Source
+
+
+def find_client_file(model: str, client: Path | None) -> Path | None:
+    """Return the client.toml that `--client` names, or else the place of the model if it is one."""
+    is_client = client is None and model.endswith(".toml") and "id" in read_toml(Path(model))
+    return Path(model) if is_client else client
+
+
+def list_unapplied(model: str, client: Path | None, table: Table) -> list[str]:
+    """Return a warning if the user names a client.toml whose `[file]` section is not applied.
+
+    Args:
+        model: where the model is, which may be a client.toml.
+        client: the value of `--client`.
+    """
+    named = client or Path(model)
+    if (client and table.version > 1) or named.suffix != ".toml":
+        return []
+    try:
+        declared = read_client(named).file
+    except SettingsError:
+        return []
+    if declared is None or not format_declaration(declared):
+        return []
+    if table.version == 1:
+        return [f"[file] of {named} is not applied: it needs `version = 2` in [table]"]
+    return [f"[file] of {named} is not applied: pass it as --client if the rows are written as it declares"]
+
+
+def complete_declaration(source: Source, table: Table) -> tuple[Source, str | None]:
+    """Return the source with what is detected beyond its declaration, and a note on that if there is any.
+
+    Raises:
+        FedbucketError: an input can be read in two ways.
+    """
+    if table.version == 1:
+        return source, None
+    found = detect(source, table)
+    for name, (reason, setting, guess) in found.ambiguous.items():
+        if name != table.target:
+            raise FedbucketError(
+                f"{source}: {name!r} {reason}: pass --client with a client.toml that declares "
+                f"`{setting} = {toml_value(guess)}`, or the other reading, in {column_heading(name)}"
+            )
+    note = f"detected how the table is written:\n{format_declaration(found.declared)}" if found.is_needed else None
+    return found.source, note

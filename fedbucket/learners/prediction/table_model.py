@@ -1,0 +1,302 @@
+"""A fitted table model that scores raw rows. It needs no torch."""
+
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.learners.prediction.explanation import Explanation
+from fedbucket.learners.prediction.frames import frame_blocks
+from fedbucket.learners.prediction.input_check import InputCheck
+from fedbucket.learners.results.stored_notices import store_notices
+from fedbucket.protocol.errors import InvalidTensorFile, TaskError
+from fedbucket.protocol.model_file import TableModelFile
+from fedbucket.protocol.notices import Notice, list_warning_texts, without_repeats
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.formats.reading import Block
+from fedbucket.tables.rows.columns import Columns, Parsed, parse_block
+from fedbucket.tables.rows.encoding import Floats, ends
+
+if TYPE_CHECKING:
+    from fedbucket.learners.prediction.onnx_graph import Graph
+
+
+class Predictor(Protocol):
+    """A fitted function of a table's rows."""
+
+    @property
+    def table(self) -> Table:
+        """The agreed schema."""
+
+    def outputs(self, rows: Parsed, /) -> Floats:
+        """Return class probabilities, shape (n, classes), or predicted values, shape (n, 1)."""
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class TableModel:
+    """A model of a table, with its encoding. Each kind of model may extend it.
+
+    Attributes:
+        predictor: computes the outputs of parsed rows.
+        privacy: the privacy statement.
+        is_fitted: whether any fitting round was completed. Otherwise the model refuses to predict.
+        notices, warnings: what to know before relying on it, typed and as text. Each is completed from the other.
+        evaluation: its noised metrics on the clients' held-out rows; None for a model without them.
+        federation: the federation or study that its file names, if any.
+        is_row_independent: whether no bit of a row's outputs depends on the rows that are scored with it.
+
+    Example:
+        model = fedbucket.load("runs/study/model.safetensors")
+        risks = model.predict_proba(pandas.read_csv("new-patients.csv"))[:, 1]
+    """
+
+    predictor: Predictor
+    privacy: str
+    is_fitted: bool
+    warnings: tuple[str, ...] = ()
+    evaluation: Any = None
+    federation: str | None = field(default=None, kw_only=True)
+    notices: tuple[Notice, ...] = field(default=(), kw_only=True)
+    is_row_independent: ClassVar[bool] = False
+    _warned_codes: ClassVar[tuple[str, ...]] = ()  # of further notices that `predict` issues
+
+    def __post_init__(self) -> None:
+        notices = without_repeats([*self.notices, *(Notice("recorded", text) for text in self.warnings)])
+        object.__setattr__(self, "notices", notices)
+        object.__setattr__(self, "warnings", tuple(list_warning_texts(notices)))
+
+    def __repr__(self) -> str:
+        return f"<fedbucket.TableModel: {self.table.model} {self.table.task} of {self.table.target!r}>"
+
+    @property
+    def table(self) -> Table:
+        """The agreed schema."""
+        return self.predictor.table
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The class names, in the order of the columns of `predict_proba`; empty for a regression or survival."""
+        return self.table.output_classes
+
+    @property
+    def outcome_class(self) -> str | None:
+        """The class, of two, whose probability is a row's risk; None for any other target."""
+        if len(self.table.classes) != 2:
+            return None
+        return self.table.positive_class if self.table.is_regression else self.table.classes[1]
+
+    @property
+    def averages(self) -> tuple[float, ...] | None:
+        """The study's average of each output of `score_block`, such as the classes' shares; None if it is unknown."""
+        return None
+
+    def explain_row(self, row: Parsed) -> Explanation | None:
+        """Return what each input adds to the prediction of one parsed row; None unless the model is additive."""
+        return None
+
+    @property
+    def prediction_name(self) -> str:
+        """What the predictions are, as the head of their column."""
+        return "prediction"
+
+    @property
+    def estimates(self) -> Any:
+        """The coefficient table and survival curves of a "glm" or "survival" model; None for any other."""
+        return None
+
+    @property
+    def problem(self) -> str | None:
+        """Why a fitted model is unusable, such as separation in a regression; None if it is usable."""
+        return None
+
+    @property
+    def results(self) -> dict[str, Any]:
+        """What the model's file records about it, as fields of summary.json."""
+        evaluation = {} if self.evaluation is None else {"evaluation": self.evaluation.model_dump(mode="json")}
+        return evaluation | store_notices(self.notices)
+
+    @property
+    def ranges(self) -> dict[str, tuple[float, float]]:
+        """The learned or agreed range of each numeric and date input; unbounded if none. Dates are ordinal days."""
+        numbers = {name: column for name, column in self.table.features.items() if not isinstance(column, Category)}
+        return {name: ends(column) if column.range else (-np.inf, np.inf) for name, column in numbers.items()}
+
+    @property
+    def required_inputs(self) -> tuple[str, ...]:
+        """The inputs without which the fit left a row out."""
+        return ()
+
+    @property
+    def needs_own_rows(self) -> bool:
+        """Whether `at_horizon` needs a site's own table."""
+        return False
+
+    def at_horizon(self, horizon: float, own_rows: Any = None) -> "TableModel":
+        """Return the survival model that predicts the risk of an event up to `horizon`, instead of hazard ratios.
+
+        Args:
+            own_rows: your site's table: a path or a frame. An exact Cox model takes its baseline hazard from it.
+
+        Raises:
+            TaskError: it is no survival model, the horizon lies beyond the data, or `own_rows` is needed.
+
+        Example:
+            model.at_horizon(365, "patients.csv").predict(frame)
+        """
+        raise TaskError(f'a horizon needs table.model = "survival", got "{self.table.model}"')
+
+    def with_baseline(self, horizon: float, rows: Columns | None) -> "TableModel":
+        """Return what `at_horizon` does, from a site's parsed rows."""
+        return self.at_horizon(horizon)
+
+    @property
+    def sites(self) -> tuple[str, ...]:
+        """The clients that have an effect of their own in the model."""
+        return tuple(self.table.regression.site_effects) if self.table.is_regression else ()
+
+    def at_site(self, client: str) -> "TableModel":
+        """Return the model that predicts for a client's rows. It differs only for a model with site effects.
+
+        Example:
+            model.at_site("lyon").predict_proba(frame)
+        """
+        return self
+
+    def personalize(self, own_rows: Any, site: str | None = None, *, person: str | None = None) -> "TableModel":
+        """Return an additive model adapted to one site's rows. The result has no differential privacy.
+
+        Args:
+            own_rows: that site's table, with the target: a frame or a path.
+            site: its name.
+            person: the column that identifies a person, if the study names none.
+
+        Raises:
+            TaskError: it is another kind of model, a column is missing, or there are too few rows.
+
+        Example:
+            model.personalize(frame[frame.hospital == "lyon"], "lyon").predict(new_rows)
+        """
+        raise TaskError("personalize needs a study's own additive model: for PyTorch models, use the command line")
+
+    def with_encoder(self, folder: str | Path) -> "TableModel":
+        """Return the model that reads its pretrained encoder from a folder; raises TaskError if it has none.
+
+        Example:
+            model.with_encoder("models/dinov2-small").predict({"image": ["new/0001.jpg"]})
+        """
+        raise TaskError(f'an encoder needs table.model = "encoder", got "{self.table.model}"')
+
+    def prepare_scoring(self, path: str | Path, keep: Sequence[str]) -> tuple["TableModel", str | Path, Sequence[str]]:
+        """Return the model that scores a file, the file with its declaration, and the columns to copy from it."""
+        return self, path, keep
+
+    def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
+        """Add to an ONNX graph what computes logits, shape (n, classes), or values, shape (n, 1), and return its name.
+
+        Args:
+            parsed: the graph's value of each input column, as `tables.columns.Parsed` has it.
+        """
+        raise TaskError(f'a "{self.table.model}" model has no ONNX form: use `fedbucket predict` or `fedbucket.load`')
+
+    def to_xgboost(self) -> bytes:
+        """Return boosted trees as a JSON model of XGBoost; raises TaskError for any other model.
+
+        Example:
+            booster = xgboost.Booster(model_file=bytearray(model.to_xgboost()))
+        """
+        raise TaskError(f'XGBoost\'s format needs table.model = "trees", got "{self.table.model}": try --to onnx')
+
+    def predict(self, frame: Any, *, allow_out_of_range: bool = False) -> NDArray[Any]:
+        """Return the most probable class name of each row, or its predicted value, shape (n,).
+
+        Warns of unknown categories, and of values that are missing, unreadable or outside the model's range.
+
+        Args:
+            frame: a pandas data frame, or a dict of columns. Columns that the model does not use are ignored.
+            allow_out_of_range: score 20 rows or more even if most of a column is out of range or unreadable.
+
+        Raises:
+            TaskError: the model is not fitted, or a column is missing or mostly out of range.
+
+        Example:
+            model.predict({"age": [63, 41], "sex": ["male", "female"]})
+        """
+        return self.decide(self._score_frame(frame, allow_out_of_range))
+
+    def predict_proba(self, frame: Any, *, allow_out_of_range: bool = False) -> Floats:
+        """Return the probabilities of `classes`, shape (n, classes). Arguments and errors are those of `predict`.
+
+        Example:
+            dict(zip(model.classes, model.predict_proba(frame)[0]))
+        """
+        if not self.classes:
+            raise TaskError(f"the model is a regression of {self.table.target!r} and has no classes: use predict")
+        return self._score_frame(frame, allow_out_of_range)
+
+    def score_block(self, block: Block, check: InputCheck) -> Floats:
+        """Return the probabilities, shape (n, classes), or values, shape (n, 1), of rows of text, and check them."""
+        parsed = parse_block(self.table.features, block)
+        check.add(block, parsed)
+        return self.order_outputs(self.predictor.outputs(parsed))
+
+    def order_outputs(self, outputs: Floats) -> Floats:
+        """Return the predictor's outputs with the last axis in the order of `classes`."""
+        return outputs[..., ::-1] if self.table.reverses_outputs else outputs
+
+    def decide(self, outputs: Floats) -> NDArray[Any]:
+        """Return the predictions for the outputs of `score_block`."""
+        return np.array(self.classes, object)[outputs.argmax(axis=1)] if self.classes else outputs[:, 0]
+
+    def require_fitted(self, source: str) -> None:
+        """Raise TaskError unless a fitting round was completed, and the fit has estimates."""
+        if self.problem:
+            raise TaskError(f"{source} has no estimates. {self.problem}")
+        if not self.is_fitted:
+            raise TaskError(
+                f"{source} has no fitted round, so its predictions would mean nothing. "
+                "`fedbucket status` shows how far the federation is"
+            )
+
+    def _score_frame(self, frame: Any, allow_out_of_range: bool) -> Floats:
+        self.require_fitted("the model")
+        check = InputCheck(self.table, self.ranges)
+        outputs = [self.score_block(block, check) for block in frame_blocks(self.table, frame)]
+        if not allow_out_of_range:
+            check.refuse_mismatch("the data frame", "allow_out_of_range=True")
+        notes = [*check.list_notes(), *list_site_warnings(self, "at_site")]
+        notes += [reword_commands(str(notice)) for notice in self.notices if notice.code in self._warned_codes]
+        if notes:
+            warnings.warn("\n".join(notes), stacklevel=3)
+        return np.concatenate([np.empty((0, len(self.classes) or 1)), *outputs])
+
+
+def reword_commands(text: str) -> str:
+    """Return a remedy with the model's methods instead of the commands that do the same."""
+    text = text.replace("`fedbucket client personalize`", "`model.personalize(…)`")
+    return text.replace("--client or at_site", "at_site")
+
+
+def list_site_warnings(model: TableModel, how: str) -> list[str]:
+    """Return the warnings that it predicts for the average site, for a caller who chooses a site with `how`."""
+    notices = [notice for notice in model.notices if notice.code == "mean-intercept"]
+    remedy = f"Choose a site with {how}."
+    return [str(replace(each, remedy=remedy) if "--client" in each.remedy else each) for each in notices]
+
+
+def check_tensors(file: TableModelFile, shapes: Mapping[str, tuple[int, ...] | None], source: str) -> None:
+    """Raise InvalidTensorFile unless the file has finite tensors of these shapes. None stands for no such tensor."""
+    for name, shape in shapes.items():
+        found = file.state[name].shape if name in file.state else None
+        if found != shape:
+            raise InvalidTensorFile(
+                f'{source} is not the built-in "{file.table.model}" model of this [table]: '
+                f"expected {shape or 'no tensor'} for {name!r}, got {'none' if found is None else found}"
+            )
+        if not np.isfinite(file.state[name]).all():
+            raise InvalidTensorFile(
+                f"{source}: {name!r} has NaN or infinite values: training diverged, or it is damaged"
+            )

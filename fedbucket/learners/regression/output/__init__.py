@@ -1,0 +1,1 @@
+"""The tables, figures and text that present a fitted regression."""

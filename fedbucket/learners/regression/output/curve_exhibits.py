@@ -1,0 +1,218 @@
+"""Survival curves as a figure with numbers at risk, as a table, and in one sentence."""
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import takewhile
+from typing import NamedTuple
+
+from fedbucket.learners.prediction.coefficients import CurvePoint, Estimates
+from fedbucket.learners.regression.planning.time_grid import find_time_unit
+from fedbucket.learners.results.exhibits import CI, Axis, Figure, LinePlot, Point, Row, Series, Table
+from fedbucket.learners.results.intervals import Estimate, around, between
+from fedbucket.learners.results.names import Names, name_level
+from fedbucket.learners.results.rounding import NOT_GIVEN, decimals_for, format_count, format_share
+from fedbucket.learners.results.stored_tables import DataTable
+from fedbucket.learners.results.study import Answer
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings.tables.regression import Survival
+from fedbucket.wording import SPACE, brief, sentence, short
+
+_MOST_ROWS = 12  # times in the table
+_STRIDES = (1, 2, 4, 6)  # these keep months and quarters on whole years
+_MOST_AT_RISK = 8  # numbers below a curve
+_MATURE = 0.1  # the share of a group that must still be at risk at the time that the answer names
+_MEDIAN_NOTE = (
+    "The median is interpolated within its interval. Its confidence interval spans the intervals in which the band "
+    "crosses one half. NR, not reached."
+)
+
+
+@dataclass(frozen=True)
+class Curves:
+    """The survival curves of one study, which has at least one point."""
+
+    survival: Survival
+    estimates: Estimates
+    names: Names
+
+    @cached_property
+    def groups(self) -> dict[str, list[CurvePoint]]:
+        """The points of each group that has any."""
+        groups: dict[str, list[CurvePoint]] = {}
+        for point in self.estimates.curves:
+            groups.setdefault(point.group, []).append(point)
+        return groups
+
+    @property
+    def unit(self) -> str | None:
+        """The agreed unit of time, or else the one that the time column's name has."""
+        return self.names.unit(self.survival.time) or find_time_unit(self.survival.time)
+
+    @property
+    def time_label(self) -> str:
+        """What the time axis is called."""
+        return f"Follow-up, {self.unit}" if self.unit else f"Follow-up ({self.names.label(self.survival.time)})"
+
+    def name_group(self, group: str) -> str:
+        """Return the label of a curve."""
+        if self.survival.group is None:
+            return f"All {self.names.nouns}"
+        return f"{self.names.label(self.survival.group)}: {name_level(group)}"
+
+    def answer(self) -> Answer:
+        """Return survival at the horizon, or else at the last time at which each group still has a tenth at risk."""
+        time = self._choose_time()
+        shares = {
+            group: _share(point) for group, points in self.groups.items() for point in points if point.time == time
+        }
+        when = (
+            f"At {short(time)} {self.unit}"
+            if self.unit
+            else f"At {self.names.phrase(self.survival.time)} = {short(time)}"
+        )
+        if self.survival.group is None:
+            value, interval = format_share(shares[""], CI).split(" ", 1)
+            return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval}.")
+        order = sorted(shares, key=lambda group: shares[group].value)
+        lowest, highest = (self.names.condition(self.survival.group, group) for group in (order[0], order[-1]))
+        value, interval = format_share(shares[order[0]], CI).split(" ", 1)
+        if len(order) == 1:
+            return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval} with {lowest}.")
+        other = f"{format_share(shares[order[-1]])} with {highest}"
+        if len(order) == 2:
+            return Answer(
+                f"{when}, ",
+                f"unadjusted event-free survival was {value}",
+                f" {interval} with {lowest}, against {other}.",
+            )
+        return Answer(
+            f"{when}, ", f"unadjusted event-free survival ranged from {value}", f" {interval} with {lowest} to {other}."
+        )
+
+    def figure(self, caption: str) -> Figure:
+        """Return the curves with their bands, above the numbers at risk."""
+        series, footer = [], []
+        stride = math.ceil(len(self.survival.grid) / _MOST_AT_RISK)
+        for group, own in self.groups.items():
+            points = [Point(0, 1, 1, 1), *(Point(each.time, each.survival, each.low, each.high) for each in own)]
+            series.append(Series(self.name_group(group), tuple(points)))
+            numbers = [
+                ((start.x + end.time) / 2, self._format_count(end.at_risk))
+                for start, end in zip(points, own, strict=False)
+            ]
+            footer.append((self._name_with_size(group), tuple(numbers[::stride])))
+        lowest = min(point.low for point in self.estimates.curves)
+        x = Axis(self.time_label, limits=(0, max(point.time for point in self.estimates.curves)))
+        y = Axis("Without the event", "percent", (0.0 if lowest < 0.8 else 0.75, 1.0))
+        title = "Number at risk in each interval"
+        plot = LinePlot("Survival curves", x, y, tuple(series), footer_title=title, footer=tuple(footer))
+        return Figure("survival-curves", caption, (plot,), self._list_notes())
+
+    def table(self, notes: tuple[str, ...]) -> Table:
+        """Return survival at each time of the grid, and the number at risk in the interval that ends there."""
+        head = [sentence(self.unit) if self.unit else self.names.label(self.survival.time)]
+        for group in self.groups:
+            head += [f"{self.name_group(group)}\n% event-free ({CI})", "At risk\nin the interval"]
+        rows = []
+        for time in self._list_times():
+            cells = []
+            for points in self.groups.values():
+                point = next((each for each in points if each.time == time), None)
+                cells.append(format_share(_share(point), sign=False) if point else NOT_GIVEN)
+                cells.append(self._format_count(point.at_risk) if point else NOT_GIVEN)
+            rows.append(Row(short(time), tuple(cells)))
+        if any(NOT_GIVEN in row.cells for row in rows):
+            notes = (f"{NOT_GIVEN}: too few {self.names.nouns} remain at risk.", *notes)
+        medians = [cell for points in self.groups.values() for cell in (_format_median(find_median(points)), "")]
+        rows.append(Row("Median time", tuple(medians), is_strong=True))
+        notes = (_MEDIAN_NOTE, *notes)
+        return Table("survival", "Unadjusted event-free survival over time", tuple(head), tuple(rows), notes)
+
+    @property
+    def median_data(self) -> DataTable:
+        """Each group's median time, with every digit."""
+        columns = ["group", "median", "low", "high"]
+        return DataTable("median-survival", columns, [[group, *find_median(own)] for group, own in self.groups.items()])
+
+    def list_notices(self) -> Iterator[Notice]:
+        """Yield that the answer is not for the named horizon."""
+        horizon = self.survival.horizon
+        if horizon is not None and horizon != self._choose_time():
+            reason = f"Too few {self.names.nouns} remain at risk, so survival is stated for an earlier time."
+            yield Notice("withheld", f"Not every curve reaches the horizon of {short(horizon)}.", reason)
+
+    @property
+    def _round_times(self) -> tuple[float, ...]:
+        grid = self.survival.grid
+        stride = next(each for each in _STRIDES if len(grid) <= each * _MOST_ROWS)
+        return grid[stride - 1 :: stride]
+
+    def _list_times(self) -> list[float]:
+        shown = {*self._round_times, self._choose_time(), self.survival.horizon}
+        return sorted({point.time for point in self.estimates.curves if point.time in shown})
+
+    def _choose_time(self) -> float:
+        common = [point.time for point in min(self.groups.values(), key=len)]
+        if self.survival.horizon is not None and self.survival.horizon in common:
+            return self.survival.horizon
+        mature = [
+            time
+            for index, time in enumerate(common)
+            if all(points[index].at_risk >= _MATURE * points[0].at_risk for points in self.groups.values())
+        ]
+        return max(set(mature) & set(self._round_times), default=mature[-1])  # the first time always qualifies
+
+    def _name_with_size(self, group: str) -> str:
+        if group not in self.estimates.curve_rows:
+            return self.name_group(group)
+        sign = "≈" if self.names.settings.guarantee else "="
+        return f"{brief(self.name_group(group), 24)} (n {sign} {self._format_count(self.estimates.curve_rows[group])})"
+
+    def _format_count(self, count: float) -> str:
+        if self.names.settings.guarantee is None:
+            return format_count(around(max(count, 0.0), 0.0))
+        return f"{max(round(count, -1), 0):,.0f}"
+
+    def _list_notes(self) -> tuple[str, ...]:
+        is_private = self.names.settings.guarantee is not None
+        covered = "sampling error and privacy noise" if is_private else "sampling error"
+        return (
+            f"Unadjusted life-table estimates. Bands are pointwise 95{SPACE}% confidence intervals, which include "
+            f"{covered}. A curve ends where too few {self.names.nouns} are at risk.",
+            "Each number at risk stands below the middle of its interval. A censored row counts by the part of the "
+            f"interval in which it was observed.{' The numbers contain noise.' if is_private else ''}",
+        )
+
+
+def _share(point: CurvePoint) -> Estimate:
+    return between(point.survival, point.low, point.high)
+
+
+class Median(NamedTuple):
+    """The time by which half have had the event, and its interval; None where the curve ends before."""
+
+    time: float | None
+    low: float
+    high: float | None
+
+
+def find_median(points: Sequence[CurvePoint]) -> Median:
+    """Return a curve's median. The interval is Brookmeyer and Crowley's (1982), widened to the times of the grid."""
+    low = max((point.time for point in takewhile(lambda point: point.low > 0.5, points)), default=0.0)
+    high = next((point.time for point in points if point.high < 0.5), None)
+    start, before = 0.0, 1.0
+    for point in points:
+        if point.survival <= 0.5:
+            share = (before - 0.5) / (before - point.survival)
+            return Median(start + share * (point.time - start), low, high)
+        start, before = point.time, point.survival
+    return Median(None, low, high)
+
+
+def _format_median(median: Median) -> str:
+    if median.time is None:
+        return "NR"
+    time = short(round(median.time, max(decimals_for(median.time, 3), 0)))
+    return f"{time} ({short(median.low)} to {'NR' if median.high is None else short(median.high)})"

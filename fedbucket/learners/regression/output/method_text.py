@@ -1,0 +1,106 @@
+"""The sentences of the methods paragraph that describe a regression, from the settings that ran."""
+
+from collections.abc import Iterator
+
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.results.names import Names
+from fedbucket.protocol.settings import Category, FederationSettings, Table
+from fedbucket.wording import series, short
+
+_FAMILIES = {"binomial": "logistic", "poisson": "Poisson", "gaussian": "linear"}
+
+
+def describe_outcome(table: Table, names: Names) -> str:
+    """Return the modelled outcome as a phrase: "readmitted = yes", or the label of a numeric target."""
+    return names.condition(table.target, table.positive_class) if table.classes else names.phrase(table.target)
+
+
+def describe_methods(settings: FederationSettings) -> Iterator[str]:
+    """Yield the sentences on the curves, the model, missing values and the intervals."""
+    table, names, is_private = settings.table, Names(settings), settings.guarantee is not None
+    assert table is not None, "a regression has a schema"
+    if table.survival is not None:
+        yield _describe_curves(table, names, is_private)
+    if table.has_only_curves:
+        return
+    design = Design(table)
+    yield _describe_model(design, names, is_private)
+    yield from _describe_missing(design, names)
+    if table.regression.ridge:
+        yield f"A ridge penalty of {table.regression.ridge:g} shrank the estimates, and the intervals ignore that bias."
+    if is_private:
+        bounded = (
+            "Records were weighted by their inputs"
+            if table.regression.version == 1
+            else "The scores of extreme records were clipped"
+        )
+        yield f"{bounded}, to bound their influence."
+    yield _describe_intervals(table, is_private)
+    if table.per_site:
+        yield (
+            "We also fitted the model at each site alone, and pooled the estimates of the main input by the "
+            "random-effects method of DerSimonian and Laird, with a modified Hartung-Knapp interval."
+        )
+
+
+def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
+    assert table.survival is not None, "only a survival model has curves"
+    survival = table.survival
+    by = f", by {names.phrase(survival.group)}" if survival.group else ""
+    end = f"{short(survival.grid[-1])} {names.unit(survival.time) or f'in the unit of {names.phrase(survival.time)}'}"
+    intervals = "intervals that include the privacy noise" if is_private else "intervals from Greenwood's formula"
+    independent = ", taking a person's rows as independent" if table.person and not is_private else ""
+    return (
+        f"We estimated unadjusted survival without {describe_outcome(table, names)} by the life-table method{by}, in "
+        f"{len(survival.grid)} intervals up to {end}, with pointwise confidence {intervals}{independent}."
+    )
+
+
+def _describe_model(design: Design, names: Names, is_private: bool) -> str:
+    table = design.table
+
+    def name_input(name: str) -> str:
+        source = names.phrase(design.source(name))
+        return source if name in table.columns else f"the logarithm of {source}"
+
+    terms = [name_input(name) for name in design.inputs]
+    terms += [
+        f"the interaction of {name_input(one)} with {name_input(other)}" for one, other in table.regression.interactions
+    ]
+    sites = "an intercept for each site" if design.sites else "no adjustment for site"
+    if table.survival is None:
+        offset = f" per {names.phrase(table.exposure)}" if table.exposure else ""
+        model = f"a {_FAMILIES[str(table.family)]} regression of {describe_outcome(table, names)}{offset}"
+    elif is_private:
+        model = (
+            "a proportional hazards model with a baseline hazard that is constant within those intervals, "
+            "censored at their end,"
+        )
+    else:
+        model = f"a Cox model, with {table.survival.ties.title()}'s method for ties and all follow-up,"
+        sites = "a baseline hazard for each site (stratified by site)"
+    return f"We fitted {model} on {series(terms)}, with {sites}."
+
+
+def _describe_missing(design: Design, names: Names) -> Iterator[str]:
+    for name, column in design.inputs.items():
+        label = names.phrase(design.source(name))
+        if isinstance(column, Category):
+            if "" in column.levels:
+                yield f"An empty value of {label} was a level of its own."
+        elif column.missing == "column":
+            yield f"A missing value of {label} had a term of its own."
+        elif column.missing is not None:
+            yield f"A missing value of {label} counted as {column.missing:g}."
+        if name not in design.table.columns:
+            yield f"Rows with 0 or less in {label} were excluded."
+
+
+def _describe_intervals(table: Table, is_private: bool) -> str:
+    if table.person:
+        errors = "standard errors that are clustered by person"
+    elif is_private or table.regression.robust:
+        errors = "robust standard errors"
+    else:
+        errors = "model-based standard errors"
+    return f"Wald confidence intervals use {errors}{' and include the privacy noise' if is_private else ''}."

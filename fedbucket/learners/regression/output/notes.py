@@ -1,0 +1,169 @@
+"""What a reader of a regression's results must know: warnings first, then how the rows and terms were treated."""
+
+import math
+from collections.abc import Iterator
+
+from fedbucket.learners.prediction.coefficients import WARNING, WEIGHTED_ROWS, list_some
+from fedbucket.learners.regression.model import RegressionModel
+from fedbucket.learners.regression.private_fit.clipped import counts_disagree
+from fedbucket.learners.regression.private_fit.long_tails import IGNORED_TAIL, ignores_tail
+from fedbucket.learners.regression.status import Withheld
+from fedbucket.learners.results.flow import CHANGED_ROWS
+from fedbucket.learners.sums.row_flow import read_flow
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.privacy.statement import EXACT_SUMS
+from fedbucket.protocol.settings import Category, Table
+
+METHOD_NAMES = {  # by family: the usual name, and what is estimated
+    "binomial": ("Logistic regression", "odds ratios"),
+    "poisson": ("Poisson regression", "rate ratios"),
+    "gaussian": ("Linear regression", "mean differences"),
+    None: ("Survival analysis", "curves and hazard ratios"),
+}
+SITE_DISCLOSURE = Notice(
+    "site-effects",
+    "Each site gets its own intercept.",
+    "This reveals each site's size, outcome rate and input means, even under secure aggregation. Every holder of the "
+    "model learns each site's rate.",
+    "To decline, create the study with --no-site-effects.",
+)
+_OVERDISPERSED = 1.2  # dispersion from which standard errors are a tenth too small
+
+
+def describe_own_fits(table: Table) -> Notice:
+    """Return what a person must know before approving per-site estimates."""
+    curves = ", and its events in each step of the curves" if table.survival else ""
+    return Notice(
+        "per-site",
+        "Results are per site: every party sees each site's own estimate, without noise or secure aggregation.",
+        f"The model file has each site's whole fit: its size, outcome rate, input means and coefficients{curves}.",
+    )
+
+
+def list_warnings(model: RegressionModel) -> Iterator[Notice]:
+    """Yield why the estimates or their intervals may mislead."""
+    section = model.table.regression
+    if model.is_noised and section.version == 1:
+        yield WEIGHTED_ROWS
+    elif model.is_noised and ignores_tail(model.table):
+        yield IGNORED_TAIL
+    if model.is_noised and counts_disagree(model.table, model.state):
+        yield from _warn_of_counts(model)
+    if model.is_noised or model.table.family != "poisson" or section.robust or model.table.person:
+        return
+    remedy = "Pass --robust to `fedbucket new`, or set robust = true."
+    if section.version == 1:
+        yield Notice(
+            "narrow-intervals",
+            "This study did not measure dispersion.",
+            "Counts often vary more than its errors assume.",
+            remedy,
+        )
+    elif (goodness := model.goodness) is not None and (dispersion := goodness.dispersion or 0) > _OVERDISPERSED:
+        yield Notice(
+            "narrow-intervals",
+            f"The counts are overdispersed (dispersion {dispersion:.3g}, where a Poisson model assumes 1).",
+            f"Standard errors should be about {math.sqrt(dispersion):.2g} times as large, and p-values are too small.",
+            remedy,
+        )
+
+
+def _warn_of_counts(model: RegressionModel) -> Iterator[Notice]:
+    """Yield what it means that a private fit's totals are from another number of rows or persons than its estimates."""
+    if not model.table.person:
+        yield CHANGED_ROWS
+    elif model.table.family != "gaussian":
+        persons = max(0, round(float(model.state["model.counts"][0]), -1))
+        yield Notice(
+            "outcome-count",
+            f"The outcome was counted in the equivalent of about {persons:,.0f} persons, which differs from the fit.",
+            "Some persons have incomplete rows, a table was refreshed, or a site missed rounds.",
+            "Do not divide that count by the persons in the fit.",
+        )
+
+
+def list_notes(model: RegressionModel) -> Iterator[str]:
+    """Yield the warnings and the notes, as sentences."""
+    yield from (f"{WARNING}{warning}" for warning in list_warnings(model))
+    if not model.table.has_only_curves:
+        yield from _describe_terms(model)
+        yield from _describe_sites(model)
+    yield from _describe_private(model) if model.is_noised else _describe_exact(model)
+
+
+def _describe_terms(model: RegressionModel) -> Iterator[str]:
+    table, design = model.table, model.design
+    categories = {name: column for name, column in design.inputs.items() if isinstance(column, Category)}
+    if references := [f"{name}: {column.levels[design.reference_of(name)]}" for name, column in categories.items()]:
+        yield f"Reference levels: {'; '.join(references)}."
+    yield from _describe_missing(model)
+    if logged := [design.source(name) for name in design.inputs if name not in table.columns]:
+        yield f"Logarithms are natural. Rows with 0 or less in {list_some(logged)} are left out."
+    if clipped := [name for name, column in table.columns.items() if getattr(column, "range", None)]:
+        yield f"Values outside the agreed range count as its nearer end, in {list_some(clipped)}."
+    if table.regression.ridge:
+        yield f"A ridge penalty of {table.regression.ridge:g} shrinks the estimates; the intervals ignore that bias."
+
+
+def _describe_missing(model: RegressionModel) -> Iterator[str]:
+    left_out = "" if model.is_noised else f" ({model.state['model.counts'][2]:.0f} rows), and more may lack the outcome"
+    if not model.is_noised and (flow := read_flow(model.state)):
+        left_out = f" ({flow['without_outcome'].value + flow['incomplete'].value:.0f} rows)"
+    yield f"Missing values: rows with no outcome, a missing input or an unlisted category are left out{left_out}."
+    inputs = model.design.inputs.items()
+    if kept := [name for name, column in inputs if "" in getattr(column, "levels", ())]:
+        yield f"As an exception, an empty cell is a level of its own in {list_some(kept)}."
+    for (name, column), centre in zip(model.design.numbers.items(), model.state["design.centres"], strict=True):
+        if column.missing == "column":
+            yield f"A missing {name} counts as {centre:.6g}, and has a term of its own."
+        elif column.missing is not None:
+            yield f"A missing {model.design.source(name)} counts as {column.missing:g}."
+
+
+def _describe_sites(model: RegressionModel) -> Iterator[str]:
+    design = model.design
+    if design.sites:
+        yield f"Each site has an intercept of its own, and is compared with {design.sites[0]}."
+    elif model.is_noised or model.table.survival is None:  # Cox's model is stratified
+        yield ("Sites are not adjusted for, so differences between them can confound the estimates.")
+    reasons = zip(design.terms, model.withheld, strict=True)
+    if lacking := [design.name_term(term) for term, reason in reasons if reason == Withheld.NOT_ESTIMABLE]:
+        yield (
+            f"No estimate exists for {list_some(lacking)}: that site or the reference has no rows, no events or only "
+            "events. The other coefficients are unaffected."
+        )
+
+
+def _describe_exact(model: RegressionModel) -> Iterator[str]:
+    table = model.table
+    if (goodness := model.goodness) is not None:
+        names = ("log-likelihood" if table.glm else "log partial likelihood", "deviance", "AIC", "dispersion")
+        digits = (".7g", ".7g", ".7g", ".4g")
+        figures = zip(names, goodness, digits, strict=True)
+        yield f"Fit: {', '.join(f'{name} {value:{form}}' for name, value, form in figures if value is not None)}."
+    if table.person and not table.has_only_curves:
+        yield f"Standard errors are clustered by {table.person} ({model.state['model.counts'][3]:.0f} persons)."
+    elif table.regression.robust:
+        yield "Standard errors are robust (sandwich, HC0)."
+    if table.person and table.survival:
+        yield "The curves' intervals take a person's rows as independent."
+    yield EXACT_SUMS
+
+
+def _describe_private(model: RegressionModel) -> Iterator[str]:
+    table = model.table
+    has_pooled_fit = table.regression.version > 1 and not table.has_only_curves
+    if table.person and has_pooled_fit:
+        counted = "The counts and curves take" if table.survival else "The counts take"
+        yield f"Standard errors are clustered by {table.person}. {counted} each person as one row."
+    elif table.person:
+        yield "Each person has the same weight and counts as one row. Standard errors allow for correlated rows."
+    if table.survival and not table.has_only_curves:
+        shape = "the sites' baseline hazards are proportional" if model.design.sites else ""
+        yield f"Follow-up ends at {table.survival.grid[-1]:g}, and {shape or 'all sites share one baseline hazard'}."
+    if has_pooled_fit:
+        yield (
+            "The intervals are robust, and are for the fit of the pooled rows without noise. A few extreme rows count "
+            "less than in that fit: take the logarithm of a skewed input, or agree on a range."
+        )
+    yield "Standard errors and intervals include the privacy noise. The counts are noised."

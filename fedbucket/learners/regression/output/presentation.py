@@ -1,0 +1,215 @@
+"""The result of a regression or a survival study: its answer, its exhibits and its methods."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from fedbucket.learners.prediction.coefficients import WEIGHTED_ROWS, Estimates, list_some
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.output.answers import find_answers
+from fedbucket.learners.regression.output.curve_exhibits import Curves
+from fedbucket.learners.regression.output.method_text import describe_methods, describe_outcome
+from fedbucket.learners.regression.output.site_forest import SiteForest
+from fedbucket.learners.regression.output.term_table import TermTable, tabulate_coefficients
+from fedbucket.learners.regression.private_fit.clipped import noise_in_cases
+from fedbucket.learners.results.exhibits import Exhibit
+from fedbucket.learners.results.flow import read_counts
+from fedbucket.learners.results.intervals import around
+from fedbucket.learners.results.names import Names, name_level
+from fedbucket.learners.results.rounding import describe_count, format_count, format_significant
+from fedbucket.learners.results.stored_tables import ESTIMATE_COLUMNS, DataTable, parse_field
+from fedbucket.learners.results.study import StudyResult
+from fedbucket.learners.sums.learner import study_of
+from fedbucket.protocol.notices import Notice, without_repeats
+from fedbucket.protocol.settings import Category, FederationSettings, Table
+from fedbucket.wording import sentence, series
+
+_TITLES = {"binomial": "Odds ratios", "poisson": "Rate ratios", "gaussian": "Linear regression", None: "Survival"}
+_INTERCEPT = "(intercept)"
+_UNRELIABLE = "An estimate without an interval serves only for predictions: do not report it."
+
+
+def present_regression(settings: FederationSettings, summary: Mapping[str, Any]) -> StudyResult:
+    """Return the result in the field `regression` of a summary."""
+    table, names = settings.table, Names(settings)
+    assert table is not None, "a regression has a schema"
+    title, methods = _TITLES[table.family], tuple(describe_methods(settings))
+    if not summary.get("regression"):
+        return StudyResult(title, methods=methods)
+    estimates = parse_field(Estimates, summary["regression"], "regression")
+    terms = TermTable(Design(table), estimates, names)
+    curves = Curves(table.survival, estimates, names) if table.survival and estimates.curves else None
+    remarks, recorded = estimates.split_notes()
+    answer, second = find_answers(terms, curves)
+    forest = SiteForest(terms)
+    return StudyResult(
+        title=title,
+        answer=answer,
+        context=(*forest.describe(), *map(str, second), *_describe_rows(terms, summary)) if answer else (),
+        notices=without_repeats(
+            [*_list_warnings(terms, curves), *forest.list_notices(), *recorded, *_note_sites(terms)]
+        ),
+        exhibits=tuple(_list_exhibits(terms, curves, remarks)),
+        details=(tabulate_coefficients(estimates, remarks),) if estimates.coefficients else (),
+        methods=(*methods, *_describe_idle_sites(terms)),
+        data=(*_list_data(estimates), *forest.list_data(), *([curves.median_data] if curves else [])),
+        main_figures=_tabulate_estimates(estimates),
+        last_stage="Analysed for hazard ratios" if table.survival and not table.has_only_curves else "Analysed",
+    )
+
+
+def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str]:
+    estimates, table, names = terms.estimates, terms.design.table, terms.names
+    is_private = names.settings.guarantee is not None
+    if (counts := read_counts(summary)) is not None:
+        rows = describe_count(counts["used"], names.nouns)
+    else:
+        rows = f"{'about ' if is_private else ''}{estimates.rows:,} {names.nouns}"
+    if estimates.cases is None:
+        yield f"{sentence(rows)}."
+    else:
+        cases = _format_cases(estimates.cases, names.settings)
+        outcome = describe_outcome(table, names)
+        counted = f"{outcome} adds up to {cases}" if table.family == "poisson" else f"{cases} had {outcome}"
+        where = " in the hazard ratios" if table.survival and terms.coefficients else ""
+        divided = ""
+        if names.settings.protects_persons:
+            divided = ", with each person divided equally among their rows, and incomplete rows not counted"
+        yield f"{sentence(rows)}{where}; {counted}{divided}."
+
+
+def _note_sites(terms: TermTable) -> Iterator[Notice]:
+    settings = terms.names.settings
+    if terms.coefficients and not (terms.design.sites or terms.is_stratified) and len(settings.roster) > 1:
+        yield Notice("not-adjusted-for-site", "Not adjusted for site.")
+
+
+def _describe_idle_sites(terms: TermTable) -> Iterator[str]:
+    """Yield which sites added nothing to the estimates, as far as site effects or per-site results show."""
+    design, estimates = terms.design, terms.estimates
+    idle = [
+        each.site
+        for each in estimates.by_site
+        if each.rows == 0 or (terms.is_stratified and each.problem == "no events")
+    ]
+    if design.sites and terms.coefficients and design.table.survival is None:
+        if estimates.coefficients[0].term == _INTERCEPT:
+            idle += [
+                terms.level(term[0])
+                for term in design.terms
+                if design.is_site_effect(term) and term not in terms.coefficients
+            ]
+        else:  # the reference is idle, so no site can be compared with it
+            idle.append(design.sites[0])
+    if idle:
+        sites = series(sorted(set(idle)))
+        yield f"No information came from {sites}, for lack of usable rows or of differing outcomes."
+
+
+def _format_cases(cases: float, settings: FederationSettings) -> str:
+    """Return the number of events, or the total of a count, with the margin of its noise."""
+    if settings.guarantee is None:
+        return format_count(around(cases, 0.0))
+    study = study_of(settings)
+    if study.table.regression.version == 1 or study.table.has_only_curves:  # these measure it in other rounds
+        return f"about {format_significant(float(f'{cases:.2g}'), 1)}"
+    return format_count(around(cases, noise_in_cases(study)), with_margin=True)
+
+
+def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
+    estimates, table, names = terms.estimates, terms.design.table, terms.names
+    if names.settings.guarantee is not None and table.regression.version == 1:  # early summaries lack this note
+        yield WEIGHTED_ROWS
+    if estimates.problem:
+        yield Notice("not-converged", estimates.problem)
+    design = terms.design  # the answer does not rest on the sites' own intercepts, and the table marks withheld ones
+    of_sites = {design.name_term(term) for term in design.terms if design.is_site_effect(term)}
+    withheld: dict[str, list[str]] = defaultdict(list)
+    for each in estimates.coefficients:
+        if each.withheld and each.term not in of_sites:
+            withheld[each.withheld].append(each.term)
+    if len(withheld) > 1 or of_sites:  # the main table has no intercept, which any other withheld term takes along
+        withheld = {reason: named for reason, named in withheld.items() if named != [_INTERCEPT]}
+    if estimates.withheld:
+        yield Notice("withheld", f"No standard errors or intervals: {estimates.withheld}.", remedy=_UNRELIABLE)
+    else:
+        for reason, named in withheld.items():
+            yield Notice("withheld", f"No interval for {list_some(named)}.", sentence(reason), _UNRELIABLE)
+    if table.survival is not None and not estimates.problem:
+        yield from _list_missing_curves(table, curves, names)
+    if curves is not None:
+        yield from curves.list_notices()
+
+
+def _list_missing_curves(table: Table, curves: Curves | None, names: Names) -> Iterator[Notice]:
+    assert table.survival is not None, "only a survival model has curves"
+    column = table.columns.get(table.survival.group or "")
+    if curves is None:
+        yield Notice(
+            "withheld", f"There is no survival curve: too few {names.nouns} are at risk, or they have not been counted."
+        )
+    elif isinstance(column, Category):
+        levels = (column.levels[index] for index in table.included_levels(table.survival.group or ""))
+        if missing := [name_level(level) for level in levels if level not in curves.groups]:
+            yield Notice(
+                "withheld", f"There is no survival curve for {list_some(missing)}: too few {names.nouns} are at risk."
+            )
+
+
+def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, ...]) -> Iterator[Exhibit]:
+    table, names = terms.design.table, terms.names
+    outcome = describe_outcome(table, names)
+    if curves is not None:
+        by = f", by {names.phrase(curves.survival.group)}" if curves.survival.group else ""
+        yield curves.figure(f"Unadjusted survival without {outcome}{by}")
+    if terms.coefficients:
+        is_adjusted = len(terms.design.inputs) > 1 or bool(terms.design.sites)
+        measure = f"{terms.measure}s of" if terms.estimates.ratio else "differences in the mean of"
+        unit = "" if terms.estimates.ratio or not names.unit(table.target) else f", {names.unit(table.target)}"
+        caption = sentence(f"{'adjusted ' if is_adjusted else ''}{measure} {outcome}{unit}")
+        yield terms.tabulate(caption, tuple(_list_notes(terms)), table.regression.main_input)
+    yield from SiteForest(terms).list_tables()
+    if curves is not None:
+        yield curves.table(() if terms.coefficients else remarks)
+
+
+def _list_notes(terms: TermTable) -> Iterator[str]:
+    is_private = terms.names.settings.guarantee is not None
+    yield f"CI, confidence interval, which includes sampling error{' and privacy noise' if is_private else ''}."
+    adjusted = "is adjusted for all others, and " if len(terms.design.inputs) > 1 else ""
+    yield f"Each {terms.measure} {adjusted}shows an association, not a cause."
+    if terms.is_stratified and len(terms.names.settings.roster) > 1:
+        yield "The model is stratified by site."
+    if any(terms.design.is_site_effect(term) and terms.effect(term) is None for term in terms.coefficients):
+        yield "A site whose own figure is withheld is still adjusted for."
+    if terms.design.table.regression.interactions:
+        yield "The row of an input that has an interaction holds where the other input is 0 or at its reference level."
+
+
+def _list_data(estimates: Estimates) -> Iterator[DataTable]:
+    for name, records in (
+        ("coefficients", estimates.coefficients),
+        ("survival", estimates.curves),
+        ("by-site", estimates.by_site),
+    ):
+        rows = [record.model_dump() for record in records]
+        if rows:
+            yield DataTable(name, list(rows[0]), [list(row.values()) for row in rows])
+
+
+def _tabulate_estimates(estimates: Estimates) -> DataTable:
+    """Return the coefficients with their ratios, or else the points of the curves."""
+    if not estimates.coefficients and estimates.curves:
+        points = [(each.group, each.survival, each.low, each.high, None, each.time) for each in estimates.curves]
+        return DataTable("estimates", (*ESTIMATE_COLUMNS, "time"), points)
+    further = ["standard_error"]
+    if estimates.ratio:
+        further += ["ratio", "ratio_low", "ratio_high"]
+    if any(each.withheld for each in estimates.coefficients):
+        further.append("withheld")
+    fields = ["term", "estimate", "low", "high", "p_value", *further]
+    rows = [[getattr(each, name) for name in fields] for each in estimates.coefficients]
+    for row, each in zip(rows, estimates.coefficients, strict=True):
+        if each.low is None:  # without its interval, a number would look more reliable than it is
+            row[1:] = [cell if isinstance(cell, str) else None for cell in row[1:]]
+    return DataTable("estimates", (*ESTIMATE_COLUMNS, *further), rows)

@@ -1,0 +1,186 @@
+"""A regression's terms as a journal prints them: ratios per round step, grouped levels, and a forest plot."""
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+from fedbucket.learners.prediction.coefficients import Coefficient, Estimates
+from fedbucket.learners.regression.design import SITE, Design, Factor, Term
+from fedbucket.learners.results.exhibits import CI, Axis, Mark, Row, Table
+from fedbucket.learners.results.intervals import Estimate, between
+from fedbucket.learners.results.names import Names, name_level
+from fedbucket.learners.results.rounding import (
+    NOT_GIVEN,
+    WITHHELD,
+    decimals_for,
+    format_estimate,
+    format_number,
+    format_p,
+    format_ratio,
+    format_significant,
+)
+from fedbucket.protocol.settings import Category, Date
+from fedbucket.wording import sentence
+
+_YEAR = 365.25  # days
+_LARGEST_LOG = 700.0  # whose exponential is a finite float
+
+
+class Step(NamedTuple):
+    """The change of a numeric input that its effect is stated for: in the term's own unit, and in words."""
+
+    size: float
+    words: str
+
+
+@dataclass(frozen=True)
+class TermTable:
+    """The estimates of one study, by the terms of its design."""
+
+    design: Design
+    estimates: Estimates
+    names: Names
+
+    @property
+    def measure(self) -> str:
+        """What each term's figure is: a ratio, or a difference in the mean."""
+        return self.estimates.ratio or "difference"
+
+    @property
+    def axis(self) -> Axis:
+        """The axis of a forest plot."""
+        if self.estimates.ratio:
+            return Axis(sentence(self.measure), "log", reference=1.0)
+        return Axis(sentence(self.measure), "linear", reference=0.0)
+
+    @property
+    def is_stratified(self) -> bool:
+        """Whether it is Cox's model, in which each site has its own baseline hazard."""
+        return self.design.table.survival is not None and self.names.settings.guarantee is None
+
+    @cached_property
+    def coefficients(self) -> dict[Term, Coefficient]:
+        """The coefficient of each term that has one, except the intercept."""
+        remaining, by_term = list(self.estimates.coefficients), {}
+        for term in self.design.terms:  # both are in the same order, and two terms may have the same name
+            if remaining and remaining[0].term == self.design.name_term(term):
+                by_term[term] = remaining.pop(0)
+        by_term.pop((), None)
+        return by_term
+
+    def main_effects(self, name: str) -> list[Term]:
+        """Return the terms of an input's value or levels, without interactions and the indicator of a missing value."""
+        return [(factor,) for factor in self.design.factors_of(name) if (factor,) in self.coefficients]
+
+    def effect(self, term: Term) -> Estimate | None:
+        """Return a term's ratio or difference per step; None if its interval is withheld."""
+        coefficient = self.coefficients[term]
+        if coefficient.low is None or coefficient.high is None:
+            return None
+        return self.per_step(term, between(coefficient.estimate, coefficient.low, coefficient.high))
+
+    def per_step(self, term: Term, coefficient: Estimate) -> Estimate:
+        """Return the ratio or difference per step for a term's coefficient per unit."""
+        size = math.prod(self.step(factor.column).size for factor in term if factor.is_value)
+        figures = [size * each for each in (coefficient.value, *coefficient.ends)]
+        if self.estimates.ratio:
+            figures = [math.exp(min(each, _LARGEST_LOG)) for each in figures]
+        return between(*figures)
+
+    def format_effect(self, effect: Estimate, interval_name: str = "") -> str:
+        """Return an effect with its interval."""
+        return (format_ratio if self.estimates.ratio else format_estimate)(effect, interval_name)
+
+    def step(self, name: str) -> Step:
+        """Return a round step for a numeric input: 1 unless its values typically differ by much more or much less."""
+        if name != self.design.source(name):
+            return Step(math.log(2), "per doubling")
+        spread = self.estimates.spreads.get(name, 1.0)
+        if isinstance(self.design.inputs[name], Date):
+            return Step(_YEAR, "per year") if spread > _YEAR / 4 else Step(7.0, "per week")
+        size = 1.0 if 0.1 <= spread < 5 else 10.0 ** -decimals_for(2 * spread)
+        amount, unit = format_number(size, decimals_for(size)), self.names.unit(name)
+        if unit is None:
+            return Step(size, "per unit" if size == 1 else f"per {amount} units")
+        if size == 1 and unit in ("seconds", "minutes", "hours", "days", "weeks", "months", "years"):
+            return Step(size, f"per {unit.removesuffix('s')}")
+        return Step(size, f"per {amount} {unit}")
+
+    def reference(self, name: str) -> str:
+        """Return the reference level of a category, or the reference site."""
+        if name == SITE:
+            return self.design.sites[0]
+        return self.level(Factor(name, self.design.reference_of(name)))
+
+    def level(self, factor: Factor) -> str:
+        """Return the level or the site that a factor indicates."""
+        if factor.column == SITE:
+            return self.design.sites[factor.level]
+        column = self.design.inputs[factor.column]
+        assert isinstance(column, Category), "only a category has levels"
+        return name_level(column.levels[factor.level])
+
+    def tabulate(self, caption: str, notes: tuple[str, ...], main: str | None) -> Table:
+        """Return the table with its forest plot. The rows of the input `main` come first."""
+        inputs = sorted(self.design.inputs, key=lambda name: name != main)
+        rows = [row for name in inputs for row in self._list_rows(name, self.main_effects(name), name == main)]
+        others = [term for term in self.coefficients if len(term) > 1 or term[0].is_missing]
+        rows += [self._make_row(" × ".join(map(self.name_factor, term)), term) for term in others]
+        rows += self._list_rows(SITE, [term for term in self.coefficients if term[0].column == SITE], False)
+        head = ("Characteristic", f"{sentence(self.measure)} ({CI})", "p")
+        return Table(f"{self.measure.replace(' ', '-')}s", caption, head, tuple(rows), notes, self.axis)
+
+    def _list_rows(self, name: str, terms: list[Term], is_main: bool) -> Iterator[Row]:
+        if len(terms) == 1:
+            yield self._make_row(self.name_factor(terms[0][0]), terms[0], is_strong=is_main)
+        elif terms:
+            no_effect = 1.0 if self.estimates.ratio else 0.0
+            yield Row(self._label(name), is_strong=is_main)
+            cells = (f"{no_effect:g} (reference)", "")
+            yield Row(self.reference(name), cells, Mark(no_effect, is_reference=True), is_indented=True)
+            for term in terms:
+                yield self._make_row(self.level(term[0]), term, full_label=self.name_factor(term[0]))
+
+    def _make_row(self, label: str, term: Term, is_strong: bool = False, full_label: str | None = None) -> Row:
+        effect, p_value = self.effect(term), self.coefficients[term].p_value
+        if effect is None:
+            cells, mark = (WITHHELD, NOT_GIVEN), None
+        else:
+            cells = (self.format_effect(effect), NOT_GIVEN if p_value is None else format_p(p_value))
+            mark = Mark(effect.value, *effect.ends)
+        return Row(label, cells, mark, is_indented=full_label is not None, is_strong=is_strong, full_label=full_label)
+
+    def _label(self, name: str) -> str:
+        return "Site" if name == SITE else self.names.label(self.design.source(name))
+
+    def name_factor(self, factor: Factor) -> str:
+        """Return a factor with its step or its reference: "Age, per 10 years"."""
+        label = self._label(factor.column)
+        if factor.is_missing:
+            return f"{label}, missing"
+        if factor.is_value:
+            return f"{label}, {self.step(factor.column).words}"
+        return f"{label}, {self.level(factor)} vs {self.reference(factor.column)}"
+
+
+def tabulate_coefficients(estimates: Estimates, notes: tuple[str, ...]) -> Table:
+    """Return every coefficient per unit and on the scale of the link, with the intercept."""
+    head: tuple[str, ...] = ("Term", "Coefficient", "Standard error", CI, "p")
+    if estimates.ratio:
+        head += (f"{sentence(estimates.ratio)} ({CI})",)
+    rows = tuple(Row(each.term, _format_coefficient(each)[: len(head) - 1]) for each in estimates.coefficients)
+    return Table("coefficients", "Coefficients per unit", head, rows, notes)
+
+
+def _format_coefficient(row: Coefficient) -> tuple[str, ...]:
+    def write(value: float | None) -> str:
+        return NOT_GIVEN if value is None else format_significant(value, 4)
+
+    if row.low is None:
+        return write(row.estimate), NOT_GIVEN, WITHHELD, NOT_GIVEN, NOT_GIVEN
+    p_value = NOT_GIVEN if row.p_value is None else format_p(row.p_value)
+    ratio = f"{write(row.ratio)} ({write(row.ratio_low)} to {write(row.ratio_high)})"
+    interval = f"{write(row.low)} to {write(row.high)}"
+    return write(row.estimate), write(row.standard_error), interval, p_value, NOT_GIVEN if row.ratio is None else ratio

@@ -1,0 +1,1 @@
+"""Proposal of a regression or survival study, and the forecast of its precision."""

@@ -1,0 +1,140 @@
+"""What a proposed regression takes from the sites' files: event codes, a time grid, and remarks on the inputs."""
+
+from collections import Counter
+from collections.abc import Iterable
+from itertools import islice
+
+import numpy as np
+
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.planning.time_grid import FOLLOWED
+from fedbucket.learners.sums.distribution import round_between
+from fedbucket.protocol.errors import RequestError, TaskError
+from fedbucket.protocol.settings import Category, Numeric, Table
+from fedbucket.tables.blocks.tally import find_quantiles
+from fedbucket.tables.formats.cells import is_absent, number, word
+from fedbucket.tables.formats.sources import Source, read_raw
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.parsing import ParsedCells, parse_raw
+from fedbucket.tables.schema.sites import Sites
+
+_MOST_CODES = 12  # distinct numbers that may be the codes of a category
+_LEAST_FILLED = 0.25  # of the bounds of a target
+_INTERVALS = 5  # of a private study's grid, each of which costs a parameter and its noise
+
+
+def is_flag(sites: Sites, name: str) -> bool:
+    """Return whether a column holds only 0 and 1."""
+    return all(number(text) in (0, 1) for cells in _count_cells(sites, name) for text in cells)
+
+
+def require_numbers(sites: Sites, name: str, expected: str, lowest: float = 0.0) -> None:
+    """Raise TaskError for a cell that is no number, or below `lowest`. `expected` words that for the error."""
+    for file, source, cells in zip(sites.files, sites.sources, _count_cells(sites, name), strict=True):
+        invalid = [text for text in cells if not number(text) >= lowest]
+        example, rows = next(iter(invalid), ""), sum(cells[text] for text in invalid)
+        if sites.is_large and sites.is_sampled(name):
+            example, rows = _find_invalid(source, name, Numeric.model_validate(sites.describe_number(name)), lowest)
+        if rows:
+            raise TaskError(
+                f"{file}: expected {expected} in {name!r}, got {example!r} ({rows} rows): correct these cells"
+            )
+
+
+def _find_invalid(source: Source, name: str, column: Numeric, lowest: float) -> tuple[str, int]:
+    """Return the first cell of a whole table that is no number from `lowest` on, and how many there are."""
+    example, rows = "", 0
+    for block in read_raw(source, [name]):
+        cells = parse_raw({name: column}, block, source.declared)[name]
+        assert isinstance(cells, ParsedCells), "`parse_raw` parses every column"
+        invalid = np.flatnonzero(~(cells.values >= lowest) & ~cells.missing)
+        if len(invalid) and not rows:
+            example = cells[invalid[0]]
+        rows += len(invalid)
+    return example, rows
+
+
+def read_event_levels(sites: Sites, name: str) -> list[str]:
+    """Return the two codes of an event column; raises RequestError if it has more or fewer."""
+    levels = sorted({word(text) for cells in _count_cells(sites, name) for text in cells})
+    if len(levels) != 2:
+        codes = ", ".join(map(repr, levels[:8])) or "none"
+        expected = f"two codes in {name!r}, one for an event and one for censoring"
+        raise RequestError("event", f"expected {expected}, got {codes}: recode the column")
+    return levels
+
+
+def propose_grid(sites: Sites, time: str) -> list[float]:
+    """Return round, equally spaced times that cover most of the follow-up."""
+    cells = sum(_count_cells(sites, time), Counter[str]())
+    end = find_quantiles([*map(number, cells)], [*cells.values()], [FOLLOWED])[0] if cells else 0.0
+    if not end > 0:
+        raise RequestError("time", f"expected times above 0 in {time!r}, got none")
+    step = round_between(0.7 * end / _INTERVALS, 1.4 * end / _INTERVALS)
+    return [float(f"{step * index:.12g}") for index in range(1, round(end / step) + 1)]
+
+
+def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
+    """Return the values of each numeric input whose few whole numbers may be the codes of a category."""
+    codes, design = {}, Design(table)
+    for name in sorted(design.numbers.keys() & design.inputs.keys() & table.columns.keys()):
+        numbers = {number(text) for cells in sites.values(name) for text in islice(cells, 10 * _MOST_CODES)}
+        values = sorted(filter(np.isfinite, numbers))
+        if 2 < len(values) <= _MOST_CODES and all(value.is_integer() for value in values):
+            codes[name] = values
+    return codes
+
+
+def describe_incomplete_rows(table: Table, parts: Iterable[Columns]) -> dict[str, str]:
+    """Return a remark on each input for which rows are left out; raises RequestError if too few rows remain."""
+    design, remarks, total, complete = Design(table), {}, 0, 0
+    lacking, not_positive = Counter[str](), Counter[str]()
+    for rows in parts:
+        total += len(rows)
+        complete += len(design.complete_rows(rows))
+        for name, column in design.inputs.items():
+            cells = rows.values[design.source(name)]
+            is_lacking = cells == len(column.levels) if isinstance(column, Category) else np.isnan(cells)
+            lacking[name] += int(np.count_nonzero(is_lacking))
+            not_positive[name] += int(np.count_nonzero(cells <= 0))
+    for name, column in design.inputs.items():
+        source = design.source(name)
+        if lacking[name]:
+            remedy = "add its levels" if isinstance(column, Category) else 'set missing = "column"'
+            remarks[source] = (
+                f"is missing or rare in {lacking[name]} rows, which are left out: {remedy}, or leave it out"
+            )
+        if source != name and not_positive[name]:
+            remark = f"is 0 or less in {not_positive[name]} rows, which have no logarithm and are left out"
+            remarks[source] = "; it also ".join(filter(None, [remarks.get(source), remark]))
+    terms = len(design.terms)
+    if complete <= terms:
+        causes = "; ".join(f"{name!r} {remark.partition(',')[0]}" for name, remark in remarks.items())
+        problem = f"expected more complete rows than the {terms} terms, got {complete} of {total}"
+        raise RequestError("inputs", f"{problem}: choose fewer columns. {causes}")
+    return remarks
+
+
+def describe_loose_bounds(table: Table, parts: Iterable[Columns]) -> dict[str, str]:
+    """Return a remark on a numeric target whose values fill only a small part of its bounds."""
+    target = table.columns[table.target]
+    if not isinstance(target, Numeric) or target.range is None:
+        return {}
+    low, high = target.range
+    ends = [(rows.values[table.target].min(), rows.values[table.target].max()) for rows in parts if len(rows)]
+    if not ends or np.ptp(ends) >= _LEAST_FILLED * (high - low):
+        return {}
+    remedy = "pass the tightest --bounds that you know without these files"
+    return {table.target: f"fills under a quarter of its bounds, which can widen intervals several times: {remedy}"}
+
+
+def _count_cells(sites: Sites, name: str) -> list[Counter[str]]:
+    """Return each site's cells that are not empty, in their standard spelling."""
+    by_site = []
+    for counts, standard in zip(sites.values(name), sites.standardise(name, False), strict=True):
+        cells = Counter[str]()
+        for text, rows in counts.items():
+            if not is_absent(standard[text]):
+                cells[standard[text]] += rows
+        by_site.append(cells)
+    return by_site

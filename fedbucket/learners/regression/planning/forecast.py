@@ -1,0 +1,144 @@
+"""What a private regression can find, from its declared rows, its terms and, if that is known, its event rate."""
+
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+
+from fedbucket.learners.prediction.coefficients import WEIGHTED_ROWS
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.private_fit.clipped import fit_share
+from fedbucket.learners.regression.private_fit.clipped_intervals import LARGEST_ERROR
+from fedbucket.learners.regression.private_fit.clipped_newton import LARGEST_NOISE, expected_error
+from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
+from fedbucket.learners.regression.private_fit.long_tails import IGNORED_TAIL, ignores_tail
+from fedbucket.learners.sums.forecast import Forecast
+from fedbucket.learners.sums.learner import study_of
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.settings.tables.regression import PRIVATE_ROUNDS
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.wording import SPACE, count
+
+ASSUMED_RATE = 0.2
+_LEAST_RATE = 1e-6
+_PER_LEVEL = 3.0  # a level's error over that of a standardised input, if one row in eight has it
+_ROWS_PER_NOISE = 8.0  # over parameters^1.5, from which the information stands out of its noise
+# Fitted to the median widths of `benchmarks.tables.regression_coverage`: the least, and factors on the expected noise.
+_LEAST_WIDTH = 1.4
+_EVENT_NOISE, _SURVIVAL_NOISE, _NUMBER_NOISE = 1.4, 2.2, 4.0
+
+
+@dataclass(frozen=True)
+class PlannedFit:
+    """A private fit before it runs.
+
+    Attributes:
+        noise_sd: of a total that spent the fit's whole budget.
+        event_rate: the share of the rows with an event. A number or a count ignores it.
+    """
+
+    sums: ClippedSums
+    rows: float
+    noise_sd: float
+    event_rate: float = ASSUMED_RATE
+
+    @property
+    def expects_intervals(self) -> bool:
+        """Whether a typical term gets an interval."""
+        size = self.sums.parameters
+        if self.rows < _ROWS_PER_NOISE * self.noise_sd * size**1.5:
+            return False
+        if self.sums.design.table.family == "gaussian":
+            return True
+        error = _PER_LEVEL * math.hypot(self._noise, self._sampling_error)
+        return error < LARGEST_ERROR and self._noise * math.sqrt(size) < LARGEST_NOISE
+
+    @property
+    def width(self) -> float:
+        """A typical interval's width over that of an exact study."""
+        factor = _SURVIVAL_NOISE if self.sums.design.table.survival else _EVENT_NOISE
+        factor = _NUMBER_NOISE if self.sums.may_have_tail else factor
+        return math.hypot(_LEAST_WIDTH, factor * self._noise / self._sampling_error)
+
+    @property
+    def _variance(self) -> float:
+        if self.sums.may_have_tail:
+            return 1.0
+        is_binomial = self.sums.design.table.family == "binomial"
+        return max(self.event_rate * (1 - self.event_rate * is_binomial), _LEAST_RATE)
+
+    @property
+    def _noise(self) -> float:
+        return expected_error(self.sums.parameters, self.rows, self._variance, self.noise_sd)
+
+    @property
+    def _sampling_error(self) -> float:
+        return 1 / math.sqrt(self.rows * self._variance)
+
+
+def forecast_regression(settings: FederationSettings, event_rate: float | None = None) -> Forecast:
+    """Return what to know before a regression's budget is spent. Without `event_rate`, `ASSUMED_RATE` stands in."""
+    study = study_of(settings)
+    table = study.table
+    if not study.noise_sd or table.has_only_curves:
+        return Forecast()
+    if table.regression.version == 1:
+        return Forecast(notices=(WEIGHTED_ROWS,))
+    notices = [IGNORED_TAIL] if ignores_tail(table) else []
+    if settings.rounds < PRIVATE_ROUNDS:
+        notices.append(
+            Notice(
+                "few-rounds", f"With fewer than {PRIVATE_ROUNDS} rounds, intervals are wider and more often withheld."
+            )
+        )
+    rate = ASSUMED_RATE if event_rate is None else event_rate
+    fit = PlannedFit(ClippedSums(Design(table)), study.rows, study.noise_at(fit_share(table)), rate)
+    condition = "" if fit.sums.may_have_tail else _describe_rate(event_rate)
+    if fit.expects_intervals:
+        caveat = ", and wider with loose bounds or a long tail" if fit.sums.may_have_tail else condition
+        precision = f"Expect intervals about {fit.width:.1f} times as wide as those of an exact study{caveat}."
+        return Forecast(precision, tuple(notices))
+    unit = "person" if settings.protects_persons else "row"
+    remedies = "; ".join(_list_remedies(settings, fit, unit))
+    notices.append(
+        Notice(
+            "excess-noise",
+            f"Intervals are likely to be withheld with {count(study.rows, f'declared {unit}')} and "
+            f"{count(fit.sums.slopes, 'term')}{condition}.",
+            remedy=f"What would help: {remedies}.",
+        )
+    )
+    return Forecast(notices=tuple(notices))
+
+
+def measure_event_rate(table: Table, rows: Columns | Iterable[Columns]) -> float | None:
+    """Return the share of the complete rows with an event; None if there are none. It has no noise: never send it."""
+    total = events = 0
+    for part in map(Design(table).complete_rows, [rows] if isinstance(rows, Columns) else rows):
+        outcomes = part.values[table.target]
+        has_event = outcomes == table.classes.index(table.positive_class) if table.classes else outcomes > 0
+        if table.survival is not None:  # a private fit's follow-up ends with the grid
+            has_event &= part.values[table.survival.time] <= table.survival.grid[-1]
+        total += len(part)
+        events += int(has_event.sum())
+    return events / total if total else None
+
+
+def _describe_rate(event_rate: float | None) -> str:
+    if event_rate is None:
+        return ", if about one in five has the outcome"
+    return f", if {float(f'{100 * event_rate:.2g}'):g}{SPACE}% have the outcome"
+
+
+def _list_remedies(settings: FederationSettings, fit: PlannedFit, unit: str) -> Iterator[str]:
+    larger = fit
+    while not larger.expects_intervals and larger.rows < 1e15:
+        larger = replace(larger, rows=1.05 * larger.rows)
+    yield f"about {round(larger.rows, 1 - int(math.log10(larger.rows))):,.0f} {unit}s"
+    clients = len(settings.client)
+    if clients > 2 and (settings.secure_aggregation is None or settings.round.quorum < clients):
+        yield "secure aggregation with all sites required"
+    if fit.sums.slopes > 1:
+        yield "fewer terms"
+    yield "a larger ε"
+    yield "exact sums without privacy, if every site accepts them"

@@ -1,0 +1,351 @@
+"""The request for a generalised linear model or a survival model."""
+
+import math
+import shlex
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Self
+
+import numpy as np
+
+from fedbucket.learners.proposals.options import Option
+from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
+from fedbucket.learners.proposals.request import ModelRequest, Scope
+from fedbucket.learners.proposals.schema import find_column, retarget, with_event
+from fedbucket.learners.proposals.unsupported import refuse_formula
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.output.notes import METHOD_NAMES
+from fedbucket.learners.regression.planning import drafts, file_survey, site_adjustment, time_grid
+from fedbucket.learners.regression.planning.forecast import measure_event_rate
+from fedbucket.learners.regression.planning.options import OPTIONS
+from fedbucket.learners.regression.planning.references import choose_references
+from fedbucket.learners.regression.planning.specification import Specification, change_section, specify_table
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.settings.tables.regression import (
+    AUTO,
+    MOST_STEPS,
+    PRIVATE_ROUNDS,
+    WITHHOLDING_VERSION,
+    order_sites,
+    source_column,
+)
+from fedbucket.tables.blocks.streaming import PooledRows, StoredRows
+from fedbucket.tables.schema.codes import find_numeric_codes
+from fedbucket.tables.schema.column_options import split_level
+from fedbucket.tables.schema.proposal import Proposal, propose
+from fedbucket.tables.schema.sites import Sites
+from fedbucket.wording import count
+
+_EXACT_ROUNDS = 10
+_ANY_SITE = "site"  # stands for the site effects until the roster is known
+
+
+@dataclass(frozen=True)
+class RegressionProposal(Proposal):
+    """A proposal, with the share of the files' rows that have an event."""
+
+    event_rate: float | None = None
+
+
+@dataclass(frozen=True)
+class RegressionRequest(Specification, ModelRequest):
+    """Odds ratios, rate ratios, mean differences or a survival analysis. `Specification` describes most fields.
+
+    Attributes:
+        event_rate: the expected share of rows with the outcome. Only the forecast reads it.
+    """
+
+    event_rate: float | None = None
+
+    title: ClassVar[str] = "Regression (--model glm) and survival analysis (--time, --event)"
+    options: ClassVar[Sequence[Option]] = OPTIONS
+    examples: ClassVar[Mapping[str, str]] = {
+        "Odds ratios (logistic regression)": "--model glm --target died --main-input smoker",
+        "Survival curves and hazard ratios": "--time months --event died=yes --group arm",
+    }
+
+    @property
+    def wants_privacy(self) -> bool:
+        return self.private
+
+    @property
+    def names_outcome(self) -> bool:
+        return bool(self.event)
+
+    def check(self, scope: Scope) -> None:
+        if bool(self.time) != bool(self.event):
+            missing = "event" if self.time else "time"
+            raise RequestError(missing, "is missing: a survival model needs both a time and an event")
+        for field in ("group", "horizon", "steps"):
+            if getattr(self, field) and not self.time:
+                raise RequestError(field, "applies only to a survival model", related=["time", "event"])
+        if self.steps is not None and not 1 <= self.steps <= MOST_STEPS:
+            raise RequestError("steps", f"expected 1 to {MOST_STEPS}, got {self.steps}")
+        if self.horizon is not None and not 0 < self.horizon < math.inf:
+            raise RequestError("horizon", f"expected a time above 0, got {self.horizon}")
+        if self.per_site and self.private and scope.is_private:
+            raise RequestError("per_site", "needs a study without differential privacy", related=["is_private"])
+        only_for_glm = {"target": scope.target, "family": self.family, "exposure": self.exposure, "bounds": self.bounds}
+        for field, value in only_for_glm.items():
+            if value and self.time:
+                raise RequestError(field, "does not apply to a survival model", related=["time"])
+
+    def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
+        request = self._within(scope, sites.names)
+        for term in request.inputs or ():
+            refuse_formula("inputs", term, [*sites.names, *(f"log({name})" for name in sites.names)])
+        return propose_regression(
+            sites,
+            scope.target,
+            scope.person,
+            request,
+            scope.include or (),
+            scope.event_level,
+            scope.units.get(request.time or ""),
+        )
+
+    def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
+        request = self._within(scope, schema.columns)
+        content = _adapt_schema(schema, scope.target, request)
+        if request.time and not request.grid:
+            request = replace(request, grid=_find_agreed_grid(schema, request.time))
+        ignored = dict.fromkeys(content["ignore"], "is not among the agreed columns")
+        table, _ = specify_table(content, ignored, request, include=None)
+        if request.chooses_references and not schema.is_regression:
+            table = choose_references(table)
+        if table.survival is not None:
+            unit = _find_unit(table, scope.units.get(table.survival.time))
+            grid = time_grid.divide_grid(request.grid, unit, request.steps) if request.steps else request.grid
+            table = _set_grid(table, grid, request, is_chosen=True)
+        if not request.private and not table.has_only_curves and (table.survival or self.site_effects is not False):
+            table = change_section(table, version=WITHHOLDING_VERSION)  # no rows show what is constant within sites
+        table = _propose_site_effects(table, request)
+        return self.adapt_to_roster(table, {_ANY_SITE: 1}, request.private)
+
+    def adapt_to_roster(self, table: Table, examples: Mapping[str, int], is_private: bool) -> Table:
+        is_stratified = table.survival is not None and not is_private  # Cox's model
+        return with_site_effects(table, examples) if self.site_effects and not is_stratified else table
+
+    def count_rounds(self, table: Table, is_private: bool) -> int:
+        return count_rounds(table, is_private)
+
+    def expect_event_rate(self, proposal: Proposal) -> float | None:
+        if self.event_rate is None and isinstance(proposal, RegressionProposal):
+            return proposal.event_rate
+        return self.event_rate
+
+    def describe(self, settings: FederationSettings) -> Iterator[str]:
+        yield from describe_regression(settings)
+        is_stratified = self.time and settings.guarantee is None
+        if self.site_effects is False and len(settings.client) > 1 and not is_stratified:
+            yield "The model does not adjust for site, which can confound its estimates."
+
+    @classmethod
+    def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
+        drafts.complete_study(content, examples, changed)
+
+    @classmethod
+    def drop_unaffordable(
+        cls, settings: FederationSettings, drafted: Mapping[str, Any], event_rate: float | None
+    ) -> tuple[Table, Notice] | None:
+        table = settings.table
+        if table is None or not table.is_regression or drafted[table.model].get("site_effects") != AUTO:
+            return None
+        obstacle = site_adjustment.find_obstacle(settings, event_rate)
+        return None if obstacle is None else (change_section(table, site_effects=()), obstacle)
+
+    @classmethod
+    def needs_all_clients(cls, content: Mapping[str, Any]) -> bool:
+        """Return whether the fit is exact: its estimates should then be those of all rows."""
+        return drafts.is_exact(content)
+
+    def _within(self, scope: Scope, names: Collection[str]) -> Self:
+        return replace(self.matched_with(names), private=self.private and scope.is_private)
+
+
+def propose_regression(
+    sites: Sites,
+    target: str | None,
+    person: str | None,
+    request: RegressionRequest,
+    include: Sequence[str] = (),
+    event_level: str | None = None,
+    time_unit: str | None = None,
+) -> Proposal:
+    """Return the proposal; raises TaskError or SettingsError for data or options that such a model cannot have.
+
+    Args:
+        include: inclusion criteria, such as `age >= 18`. Their columns need not be inputs.
+        event_level: as in `Scope`.
+        time_unit: that of the time column, if the user names it.
+    """
+    event = split_level(request.event, sites.names)[0] if request.event else None
+    for field, name in {"time": request.time, "event": event, "exposure": request.exposure}.items():
+        if name and name not in sites.names:
+            raise RequestError(field, f"expected a column of every table, got {name!r}: {', '.join(sites.names[:10])}")
+    levels, has_grid = None, bool(request.grid)
+    if request.time and event:
+        file_survey.require_numbers(sites, request.time, "times that are numbers from 0 on")
+        levels = file_survey.read_event_levels(sites, event)
+        request = replace(request, grid=request.grid or file_survey.propose_grid(sites, request.time))
+    categories = [split_level(each, sites.names)[0] for each in request.references]
+    categories += [request.group] if request.group else []
+    proposal = propose(sites, event or target, DEFAULT_MODEL, person, categories)
+    content = _adapt_files(sites, proposal.table, request, levels)
+    ignored = {name: reason for name, reason in proposal.ignored.items() if name not in content["columns"]}
+    table, unused = specify_table(content, ignored, request, include)
+    table = with_event(table, event_level)
+    rows = PooledRows(sites.sources, table)
+    table = _adapt_grid(table, rows, request, has_grid, time_unit)
+    if request.chooses_references:
+        table = choose_references(table, rows.sample(), [name for name in table.features if sites.list_orders(name)])
+    doubtful = _describe_codes(sites, table) | file_survey.describe_incomplete_rows(table, rows)
+    for name in table.non_negative:  # a prediction may have ignored these columns
+        for doubt in sites.list_time_doubts(name):
+            doubtful[name] = doubt
+    if request.private:
+        doubtful |= file_survey.describe_loose_bounds(table, rows)
+    table, notices = _adjust_for_site(table, rows.by_site, request)
+    return replace(
+        RegressionProposal(**vars(proposal), event_rate=measure_event_rate(table, rows)),
+        table=table,
+        notices=notices,
+        ignored=ignored | unused,
+        rare=proposal.rare if table.family == "binomial" else (),
+        rare_levels={name: rare for name, rare in proposal.rare_levels.items() if name in table.columns},
+        doubtful=doubtful | {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns},
+    )
+
+
+def with_site_effects(table: Table, examples: Mapping[str, int]) -> Table:
+    """Return the table with an intercept for each of the clients, which declare so many examples."""
+    table = change_section(table, site_effects=order_sites(examples))
+    _ = Design(table).terms  # refuses too many
+    return table
+
+
+def count_rounds(table: Table, is_private: bool) -> int:
+    """Return the setting `rounds`."""
+    return table.entry.fixed_rounds(table) or (PRIVATE_ROUNDS if is_private else _EXACT_ROUNDS)
+
+
+def describe_regression(settings: FederationSettings) -> Iterator[str]:
+    """Yield the regression in one phrase, and then what to know before it runs."""
+    table = settings.table
+    assert table is not None, "a regression has a schema"
+    outcome = f"{table.target!r} = {table.positive_class!r}" if table.classes else repr(table.target)
+    if table.has_only_curves:
+        yield f"Survival curves of {outcome}, without inputs"
+        return
+    method, estimates = METHOD_NAMES[table.family]
+    terms = int((~Design(table).is_intercept).sum())
+    yield f"{method} of {outcome} with {count(terms, 'term')}, for {estimates}"
+    if table.survival and settings.guarantee is None:
+        yield "The model is stratified by site, so it needs no site effects."
+    elif table.regression.site_effects:
+        yield "The model is adjusted for site."
+
+
+def _propose_site_effects(table: Table, request: Specification) -> Table:
+    is_default = request.site_effects is None and not table.has_only_curves
+    return change_section(table, site_effects=AUTO) if is_default else table
+
+
+def _adjust_for_site(table: Table, sites: list[StoredRows], request: Specification) -> tuple[Table, list[Notice]]:
+    """Return the table with the default site effects, unless the files show that an input is inseparable from site."""
+    is_required = bool(request.site_effects) or (table.survival is not None and not request.private)
+    if request.site_effects is False and not is_required:
+        return table, []
+    inseparable = site_adjustment.find_inseparable_inputs(table, sites)
+    is_unseen = request.site_effects and len(sites) == 1  # one file cannot show it
+    if (inseparable or is_unseen) and is_required and not request.private:
+        table = change_section(table, version=WITHHOLDING_VERSION)
+    if not inseparable:
+        return _propose_site_effects(table, request), []
+    return table, [site_adjustment.warn_of_inseparable(inseparable, is_required)]
+
+
+def _adapt_grid(table: Table, rows: PooledRows, request: Specification, is_given: bool, unit: str | None) -> Table:
+    """Return the table with the grid that suits the rows. A private study keeps its few steps unless it asks."""
+    if table.survival is None:
+        return table
+    longest = [np.nanmax(part.values[table.survival.time], initial=0.0) for part in rows]
+    time_grid.check_horizon(np.array(longest), request.horizon)
+    grid = request.grid
+    if not is_given and (request.steps or not request.private):
+        grid = time_grid.choose_grid(table, rows.sample(), _find_unit(table, unit), request.steps, request.horizon)
+    return _set_grid(table, grid, request, is_chosen=is_given)
+
+
+def _set_grid(table: Table, grid: Sequence[float], request: Specification, is_chosen: bool) -> Table:
+    is_fine = not request.private and (request.steps is not None or (is_chosen and time_grid.is_fine(grid)))
+    grid = time_grid.add_horizon(grid, request.horizon, request.steps)
+    return change_section(table, grid=grid, horizon=request.horizon, fine_grid=is_fine)
+
+
+def _find_unit(table: Table, named: str | None) -> str | None:
+    assert table.survival is not None, "only a survival model has a time"
+    time = table.survival.time
+    return time_grid.find_time_unit(named or getattr(table.columns[time], "unit", None) or time)
+
+
+def _adapt_files(sites: Sites, proposed: Table, request: Specification, events: list[str] | None) -> dict[str, Any]:
+    """Return the content of the table that was proposed for a prediction, with the columns as a regression takes them.
+
+    Args:
+        events: the two levels of a survival model's target.
+    """
+    content, target = proposed.model_dump(mode="json"), proposed.target
+    columns, numeric_outcomes = content["columns"], {*filter(None, [request.time, request.exposure])} - {target}
+    for name, column in columns.items():
+        column.pop("missing", None)
+        # A flag with a rare value is proposed as a number, and its scale is known.
+        if column["kind"] == "numeric" and name != target and file_survey.is_flag(sites, name):
+            column |= {"centre": 0, "scale": 1}
+    columns |= {name: sites.describe_number(name) for name in numeric_outcomes}
+    content["ignore"] = [name for name in proposed.ignore if name not in numeric_outcomes]
+    family = request.choose_family(has_classes=bool(proposed.classes))
+    if events is not None:
+        columns[target] = {"kind": "category", "levels": events}
+    elif family != "binomial":
+        expected, lowest = ("counts from 0 on", 0.0) if family == "poisson" else ("numbers", -math.inf)
+        file_survey.require_numbers(sites, target, expected, lowest)
+        if request.exposure:
+            file_survey.require_numbers(sites, request.exposure, "exposures that are numbers from 0 on")
+        content["task"], columns[target] = "regression", sites.describe_number(target)
+    return content
+
+
+def _adapt_schema(schema: Table, target: str | None, request: Specification) -> dict[str, Any]:
+    """Return the content of a table with the request's outcome, on the columns of a schema."""
+    if request.event:
+        target = find_column(schema, "event", split_level(request.event, schema.columns)[0])
+    else:
+        target = find_column(schema, "target", target or schema.target)
+    named = {"time": request.time, "exposure": request.exposure, "group": request.group}
+    kept = {find_column(schema, field, name) for field, name in named.items() if name}
+    kept |= {source_column(name, schema.columns) for name in request.inputs}
+    content = retarget(schema, "survival" if request.time else "glm", target, kept)
+    if not schema.is_regression:  # a prediction encodes a missing value, whereas a regression leaves out its row
+        for column in content["columns"].values():
+            column.pop("missing", None)
+    return content
+
+
+def _find_agreed_grid(schema: Table, time: str) -> Sequence[float]:
+    if schema.survival is None or schema.survival.time != time:
+        raise RequestError("grid", f"is missing: give the values of {time!r} at which survival is estimated")
+    return schema.survival.grid
+
+
+def _describe_codes(sites: Sites, table: Table) -> dict[str, str]:
+    remarks = {}
+    for name, code in find_numeric_codes(sites, table).items():
+        option = shlex.quote(f"{name}={code}")
+        remarks[name] = f"is read as a quantity, but may hold codes: if so, pass --reference {option}"
+    for name, values in file_survey.find_possible_codes(sites, table).items():
+        option = shlex.quote(f"{name}={values[0]:.0f}")
+        remarks[name] = f"has {len(values)} values and gets one slope: if they are codes, pass --reference {option}"
+    return remarks

@@ -1,0 +1,59 @@
+"""The reference level that a new regression gives each category for which none is named."""
+
+import math
+import re
+from collections.abc import Collection, Mapping, Sequence
+
+import numpy as np
+
+from fedbucket.learners.regression.design import Design
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.formats.cells import number
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.schema.levels import find_baseline
+
+# The least size of a reference over that of the largest level. A rare one widens the interval of every other level.
+_LEAST_NATURAL, _LEAST_ARBITRARY = 0.1, 0.5
+_GRADED = re.compile(r"(?i).*(\d|\b(i{1,3}|iv|v)[abc]?$).*")
+
+
+def choose_references(table: Table, rows: Columns | None = None, ordered: Collection[str] = ()) -> Table:
+    """Return the table with a natural reference for each input, or else a common one.
+
+    Args:
+        rows: pilot rows. Without them, only the names of the levels decide.
+        ordered: the categories whose order a file declares.
+    """
+    design, columns = Design(table), dict(table.columns)
+    complete = None if rows is None else design.complete_rows(rows)
+    for name, column in design.inputs.items():
+        if not isinstance(column, Category) or column.reference is not None:
+            continue
+        places = np.arange(len(column.levels)) if complete is None else complete.values[name]
+        counts = np.bincount(places, minlength=len(column.levels))
+        sizes = {
+            column.levels[index]: int(counts[index]) for index in table.included_levels(name) if column.levels[index]
+        }
+        if len(sizes) < 2:
+            continue
+        reference = _choose_level(sizes, name in ordered)
+        if reference != column.levels[design.reference_of(name)]:
+            columns[name] = column.model_copy(update={"reference": reference})
+    return table.model_copy(update={"columns": columns})
+
+
+def _choose_level(sizes: Mapping[str, int], is_ordered: bool) -> str:
+    levels, largest = list(sizes), max(sizes, key=sizes.__getitem__)
+    natural = find_baseline(levels) or (levels[0] if is_ordered else _find_lowest_grade(levels))
+    if natural is None:
+        return levels[0] if sizes[levels[0]] >= _LEAST_ARBITRARY * sizes[largest] else largest
+    return natural if len(levels) == 2 or sizes[natural] >= _LEAST_NATURAL * sizes[largest] else largest
+
+
+def _find_lowest_grade(levels: Sequence[str]) -> str | None:
+    """Return the lowest of levels such as 2 and 10, "<40" and "40-59", or "stage I" and "stage II"."""
+    if not any(math.isnan(number(level)) for level in levels):
+        return min(levels, key=number)
+    if all(map(_GRADED.fullmatch, levels)):
+        return min(levels, key=lambda level: (level[0] not in "<≤", [*map(float, re.findall(r"\d+\.?\d*", level))]))
+    return None

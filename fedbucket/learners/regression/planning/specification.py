@@ -1,0 +1,209 @@
+"""What a regression is asked for, and the `[table]` that this gives on some columns. No data are read."""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Self
+
+from fedbucket.learners.proposals.schema import build_table
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.settings import Table, validate
+from fedbucket.protocol.settings.tables.models import NEWEST_METHOD
+from fedbucket.protocol.settings.tables.regression import (
+    WITHHOLDING_VERSION,
+    Glm,
+    Survival,
+    choose_version,
+    source_column,
+)
+from fedbucket.tables.formats.cells import word
+from fedbucket.tables.rows.inclusion import parse_criteria, with_criteria
+from fedbucket.tables.schema.column_options import match_leading_name, match_term, split_level
+from fedbucket.tables.schema.levels import find_event
+
+_TERMLESS = "has only one level that can be named, and so yields no term"
+FIELDS = {name: name for name in (*Glm.model_fields, *Survival.model_fields) if name not in ("version", "ties")}
+FIELDS |= {"reference": "references", "range": "bounds"}
+"""The field that each setting comes from."""
+
+
+@dataclass(frozen=True)
+class Specification:
+    """A generalised linear model or, with `time` and `event`, a survival model.
+
+    Attributes:
+        event: COLUMN, or COLUMN=LEVEL.
+        interactions: each as FIRST:SECOND.
+        references: each as COLUMN=LEVEL.
+        inputs: the only ones that get coefficients, each as COLUMN or log(COLUMN); empty for all, and "" for none.
+        bounds: the agreed range of a numeric response.
+        private: False turns differential privacy off, whatever the scope says.
+        site_effects: whether each site gets an intercept. None gives them wherever the study can have them.
+        per_site: whether an exact study also gives each site's own estimate of the main input.
+        horizon: the time at which the answer states survival.
+        steps: the most steps of the grid, whatever the number of events.
+        grid: the times at which survival curves are estimated; empty takes them from the files or the schema.
+        main_input: the input that results lead with. It does not affect the fit.
+        chooses_references: whether a category without a reference level gets a natural or a common one.
+    """
+
+    family: str | None = None
+    exposure: str | None = None
+    time: str | None = None
+    event: str | None = None
+    group: str | None = None
+    interactions: Sequence[str] = ()
+    references: Sequence[str] = ()
+    inputs: Sequence[str] = ()
+    ridge: float = 0.0
+    bounds: tuple[float, float] | None = None
+    private: bool = True
+    site_effects: bool | None = None
+    robust: bool = False
+    grid: Sequence[float] = ()
+    main_input: str | None = None
+    chooses_references: bool = True
+    per_site: bool = False
+    horizon: float | None = None
+    steps: int | None = None
+
+    def matched_with(self, names: Collection[str]) -> Self:
+        """Return the same with its columns spelled as in `names`."""
+        columns = {"exposure": self.exposure, "time": self.time, "event": self.event, "group": self.group}
+        matched: dict[str, Any] = {field: text and match_leading_name(text, names) for field, text in columns.items()}
+        return replace(
+            self,
+            **matched,
+            interactions=[match_term(each, names) for each in self.interactions],
+            references=[match_leading_name(each, names) for each in self.references],
+            inputs=[match_term(each, names) for each in self.inputs],
+            main_input=self.main_input and match_term(self.main_input, names),
+        )
+
+    def choose_family(self, has_classes: bool) -> str:
+        """Return the family of a generalised linear model, for a target with or without classes."""
+        if self.family:
+            return self.family
+        if self.exposure:
+            return "poisson"
+        return "binomial" if has_classes else "gaussian"
+
+
+def specify_table(
+    content: dict[str, Any], ignored: Mapping[str, str], asked: Specification, include: Sequence[str] | None
+) -> tuple[Table, dict[str, str]]:
+    """Return the regression's table, and the columns that it does not use with the reason; raises RequestError.
+
+    Args:
+        content: of a table with the outcome's columns and every possible input. It is changed.
+        ignored: why each of the other columns cannot be an input.
+        include: inclusion criteria, whose columns need not be inputs; None keeps those of `content`.
+    """
+    columns = content["columns"]
+    names = {*columns, *ignored}
+    _require_inputs("group", [asked.group] if asked.group else [], columns, ignored)
+    content["model"] = "survival" if asked.time else "glm"
+    section = _specify_survival(content, asked, names) if asked.time else _specify_glm(content, asked)
+    section["version"] = choose_version(section.get("family"), asked.private)
+    section |= {"ridge": asked.ridge, "robust": asked.robust and not asked.private}
+    content["per_site"] = asked.per_site
+    if asked.per_site:
+        content["method"], section["version"] = NEWEST_METHOD, WITHHOLDING_VERSION
+    content[content["model"]] = section
+    unused = _select_inputs(content, ignored, asked, include)
+    section["main_input"] = _find_main_input(asked.main_input, section.get("inputs", ()))
+    section["interactions"] = [_split_pair(each, names) for each in asked.interactions]
+    for name, level in (split_level(each, names) for each in asked.references):
+        _require_inputs("references", [name], columns, {**ignored, **unused})
+        columns[name] |= {"reference": word(level or "")}
+    table = build_table(content, FIELDS)
+    return table if include is None else with_criteria(table, include), unused
+
+
+def change_section(table: Table, **changes: Any) -> Table:
+    """Return a regression's table with other settings in its own section; raises RequestError."""
+    content = table.model_dump(mode="json")
+    content[table.model] |= changes
+    return build_table(content, FIELDS)
+
+
+def _specify_survival(content: dict[str, Any], asked: Specification, names: Collection[str]) -> dict[str, Any]:
+    target, level = split_level(asked.event or "", names)
+    levels = content["columns"][content["target"]].get("levels", ())
+    if len(levels) != 2:
+        raise RequestError("event", f"expected a category with two levels, and {target!r} has {len(levels)}")
+    event = _guess_event(target, levels) if level is None else word(level)
+    return {"time": asked.time, "event": event, "group": asked.group, "grid": list(asked.grid)}
+
+
+def _guess_event(name: str, levels: Sequence[str]) -> str:
+    event = find_event(levels)
+    if event is not None:
+        return event
+    raise RequestError("event", f"which of {levels[0]!r} and {levels[1]!r} is the event? Give it as {name}=LEVEL")
+
+
+def _specify_glm(content: dict[str, Any], asked: Specification) -> dict[str, Any]:
+    target = content["columns"][content["target"]]
+    family = asked.choose_family(has_classes=target["kind"] == "category")
+    if family == "binomial" and asked.bounds:
+        raise RequestError("bounds", "expected the gaussian or the poisson family", related=["family"])
+    if family != "binomial" and target["kind"] == "numeric":
+        target["range"] = asked.bounds or target.get("range")
+        if asked.private and target["range"] is None:
+            problem = f"differential privacy needs public bounds on {content['target']!r}: give them, or turn it off"
+            raise RequestError("bounds", problem, related=["bounds", "is_private"])
+    return {"family": family, "exposure": asked.exposure}
+
+
+def _select_inputs(
+    content: dict[str, Any], ignored: Mapping[str, str], asked: Specification, include: Sequence[str] | None
+) -> dict[str, str]:
+    """Move the columns that neither an input nor a criterion needs to `ignore`, and return them with the reason.
+
+    The model's section lists its inputs only if they are not simply the other columns.
+    """
+    columns, section = content["columns"], content[content["model"]]
+    outcomes = {content["target"], *filter(None, [asked.time, asked.exposure])}
+    inputs = {name for name in asked.inputs if name} if asked.inputs else columns.keys() - outcomes
+    if inputs and asked.group:
+        inputs.add(asked.group)
+    sources = {source_column(name, {*columns, *ignored}) for name in inputs}
+    _require_inputs("inputs", sorted(sources), columns, ignored)
+    inputs -= outcomes
+    termless = {name for name in inputs if len(columns.get(name, {}).get("levels", ())) == 1}
+    inputs, sources = inputs - termless, sources - termless
+    criteria = content.get("include", {}) if include is None else _parse_criteria(content, include)
+    unused = [name for name in columns if name not in {*outcomes, *sources, *criteria, asked.group}]
+    for name in unused:
+        del columns[name]
+    content["ignore"] = [*content["ignore"], *unused]
+    content["learned"] = [name for name in content["learned"] if name not in unused]
+    if not inputs or inputs != columns.keys() - outcomes:
+        section["inputs"] = sorted(inputs)
+    return {name: _TERMLESS if name in termless else "is not among the chosen inputs" for name in unused}
+
+
+def _parse_criteria(content: Mapping[str, Any], include: Sequence[str]) -> Collection[str]:
+    """Return the columns that some criteria name, before the model's own section is complete."""
+    columns_alone = {name: value for name, value in content.items() if name != content["model"]}
+    return parse_criteria(validate(Table, columns_alone, "the proposed [table]"), include)
+
+
+def _find_main_input(name: str | None, inputs: Collection[str]) -> str | None:
+    """Return the main input as the inputs have it: a column stands for its logarithm if only that is among them."""
+    return f"log({name})" if name not in inputs and f"log({name})" in inputs else name
+
+
+def _split_pair(text: str, names: Collection[str]) -> list[str]:
+    for place, letter in enumerate(text):
+        pair = [text[:place], text[place + 1 :]]
+        if letter == ":" and all(source_column(name, names) in names for name in pair):
+            return pair
+    raise RequestError("interactions", f"expected two columns as FIRST:SECOND, got {text!r}")
+
+
+def _require_inputs(field: str, names: Sequence[str], columns: Collection[str], ignored: Mapping[str, str]) -> None:
+    for name in names:
+        if name not in columns:
+            reason = f"it {ignored[name]}" if name in ignored else "no such column is in every table"
+            raise RequestError(field, f"{name!r} cannot be an input: {reason}")

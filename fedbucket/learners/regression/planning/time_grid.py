@@ -1,0 +1,117 @@
+"""The times at which a new survival study estimates its curves."""
+
+import math
+import re
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from fedbucket.learners.regression.life_table import LifeTable
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.settings.tables.regression import MOST_STEPS
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
+
+FOLLOWED = 0.95  # the quantile of the times up to which a grid reaches
+_EVENTS_PER_STEP = 10  # in each group
+_COARSE = 7  # steps that any study may have, as a private one does
+_MONTH = 365.25 / 12  # days
+_MONTHS = (1, 2, 3, 6, 12, 24, 60, 120)
+_CALENDAR_STEPS: dict[str, Sequence[float]] = {
+    "seconds": (),
+    "minutes": (1, 2, 5, 10, 15, 30, 60, 120),
+    "hours": (1, 2, 3, 6, 12, 24, 48, 72, 168),
+    "days": (1, 2, 3, 7, 14, *(_MONTH * months for months in _MONTHS)),
+    "weeks": (1, 2, 4, 8, 13, 26, 52, 104, 260),
+    "months": (0.25, 0.5, *_MONTHS),
+    "years": (0.1, 0.25, 0.5, 1, 2, 5, 10),
+}
+
+
+def find_time_unit(text: str) -> str | None:
+    """Return the unit of time that a name such as "os_months" has; None unless it has exactly one."""
+    words = {word.lower() for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", text)}
+    units = words & _CALENDAR_STEPS.keys()
+    return units.pop() if len(units) == 1 else None
+
+
+def choose_grid(table: Table, rows: Columns, unit: str | None, steps: int | None, horizon: float | None) -> list[float]:
+    """Return the finest grid in calendar steps with at most `steps`, or else about ten events per step and group."""
+    survival = table.survival
+    assert survival is not None, "only a survival model has a grid"
+    rows = rows.take(rows.values[survival.time] > 0)
+    if not len(rows):
+        return list(survival.grid)
+    times = rows.values[survival.time]
+    end = max(float(np.quantile(times, FOLLOWED)), horizon or 0.0)
+    grids = _list_grids(end, unit, is_whole=not (times % 1).any())
+    if steps is not None:
+        return next(grid for grid in grids if len(grid) <= steps)
+    has_event = rows.values[table.target] == table.classes.index(survival.event)
+    groups = rows.values[survival.group] if survival.group else np.zeros(len(rows))
+    events = [times[has_event & (groups == group)] for group in range(len(LifeTable(table).groups))]
+    return next(grid for grid in grids if len(grid) <= _COARSE or _has_enough_events(grid, events))
+
+
+def divide_grid(grid: Sequence[float], unit: str | None, steps: int) -> list[float]:
+    """Return at most so many calendar steps up to about the end of another grid."""
+    return next(each for each in _list_grids(grid[-1], unit, is_whole=False) if len(each) <= steps)
+
+
+def add_horizon(grid: Sequence[float], horizon: float | None, steps: int | None = None) -> list[float]:
+    """Return a grid that has the horizon. It replaces a time nearby, so that no step becomes very short."""
+    if horizon is None:
+        return list(grid)
+    nearest = min(grid, key=lambda time: abs(time - horizon))
+    is_replaced = abs(nearest - horizon) < grid[0] / 2 or len(grid) >= (steps or MOST_STEPS)
+    return sorted([horizon, *(time for time in grid if time != nearest or not is_replaced)])
+
+
+def check_horizon(times: Floats, horizon: float | None) -> None:
+    """Raise RequestError if nobody was followed up to the horizon."""
+    longest = float(np.nanmax(times, initial=0.0))
+    if horizon is not None and horizon > longest:
+        raise RequestError("horizon", f"expected a time up to {longest:g}, the longest follow-up, got {horizon:g}")
+
+
+def warn_of_event_times(settings: FederationSettings) -> Iterator[Notice]:
+    """Yield a notice for exact curves whose grid was asked to be fine, or must be by the declared rows."""
+    table = settings.table
+    if table is None or table.survival is None or settings.guarantee is not None:
+        return
+    steps, rows = len(table.survival.grid), sum(entry.examples for entry in settings.client)
+    if table.survival.fine_grid or (steps > _COARSE and rows < _EVENTS_PER_STEP * steps):
+        yield Notice(
+            "event-times",
+            f"With {steps} exact steps, the curves can show single patients' event times.",
+            "min_rows does not cover that.",
+        )
+
+
+def is_fine(grid: Sequence[float]) -> bool:
+    """Return whether a grid has more steps than a study gets regardless of its events."""
+    return len(grid) > _COARSE
+
+
+def _has_enough_events(grid: Sequence[float], events: Sequence[Floats]) -> bool:
+    """Judge by the median too, because the mean hides a long tail of steps with a single event."""
+    counts = [np.diff(np.searchsorted(np.sort(own), [0, *grid], "right")) for own in events if len(own)]
+    return bool(counts) and all(
+        own.mean() >= _EVENTS_PER_STEP and np.median(own) >= _EVENTS_PER_STEP / 2 for own in counts
+    )
+
+
+def _list_grids(end: float, unit: str | None, is_whole: bool) -> Iterator[list[float]]:
+    """Yield equally spaced grids up to about `end`, from the finest that is allowed to a single step."""
+    power = math.floor(math.log10(end))
+    steps = [factor * 10.0**exponent for exponent in range(power - 2, power + 2) for factor in (1, 2, 5)]
+    calendar = _CALENDAR_STEPS.get(unit or "")
+    if calendar:
+        steps = sorted([*calendar, *(step for step in steps if not calendar[0] <= step <= calendar[-1])])
+    for step in steps:
+        count = max(round(end / step), 1)
+        if count <= MOST_STEPS and (step >= 1 or not is_whole):
+            times = (step * index for index in range(1, count + 1))
+            yield [float(round(time)) if step >= 1 else float(f"{time:.12g}") for time in times]

@@ -1,0 +1,1 @@
+"""Regression under differential privacy: clipped sums, Newton steps and confidence intervals."""

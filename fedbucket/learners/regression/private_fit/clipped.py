@@ -1,0 +1,200 @@
+"""A regression under differential privacy whose intervals are for the maximum likelihood fit of the pooled rows.
+
+    (ranges × 3 →) totals → (histogram, step) × 7 → histogram → measurement × 10 (→ curves)
+
+These are the numbers for `rounds = 25`. Scores are not weighted, and are clipped at a threshold that the histograms
+place beyond nearly all rows. The steps approach the solution and learn a whitening. The measurements spend most of the
+budget, and the estimate is one Newton step from their mean point with their mean score.
+"""
+
+from collections.abc import Iterator
+from functools import cached_property
+from typing import Literal
+
+import numpy as np
+
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.life_table import LifeTable
+from fedbucket.learners.regression.private_fit.clipped_intervals import conclude, publish_point
+from fedbucket.learners.regression.private_fit.clipped_newton import MEASUREMENTS, ClippedNewton, LateTally
+from fedbucket.learners.regression.private_fit.clipped_sums import EDGES, ClippedSums
+from fedbucket.learners.regression.private_fit.responses import BoundedResponses
+from fedbucket.learners.regression.status import Status, model_tensors
+from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
+from fedbucket.learners.sums.ranges import RangeFinder
+from fedbucket.learners.sums.row_flow import read_flow
+from fedbucket.protocol.settings import Table
+from fedbucket.protocol.sums import FIT, SumRound
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
+
+Stage = Literal["ranges", "totals", "histogram", "step", "last histogram", "measurement", "curves"]
+
+# Shares of μ². Ranges and curves come off the top, and the others divide the rest.
+_RANGES_SHARE, _CURVES_SHARE = 0.1, 0.1
+_TOTALS, _HISTOGRAMS, _STEPS, _LAST_HISTOGRAM = 0.02, 0.09, 0.235, 0.035  # and MEASUREMENTS
+_STEPS_PER_ROUND = 0.3
+_QUANTILES = np.array([0.025, 0.16, 0.5, 0.84, 0.975])
+_LEAST_SPREAD = 1e-3  # of a column, over its median
+_NO_SPREAD = 1e-11  # the range rounds saw zeros only
+_DISAGREEMENT = 6  # standard deviations
+
+
+def fit_share(table: Table) -> float:
+    """Return the share of the budget that ranges and curves leave."""
+    share = 1.0
+    if table.unscaled:
+        share -= _RANGES_SHARE
+    if table.survival:
+        share -= _CURVES_SHARE
+    return share
+
+
+def noise_in_cases(study: Study) -> float:
+    """Return the standard deviation of the noise in the number of events, or in the total of a count."""
+    sums = ClippedSums(Design(study.table))
+    per_total = study.noise_at(fit_share(study.table) * _TOTALS / 3)  # rows, responses and exposures share the round
+    return float(sums.largest_response * np.sqrt(sums.pieces) * per_total)
+
+
+def counts_disagree(table: Table, state: State) -> bool:
+    """Return whether the totals and the fitting rounds counted different numbers of rows, far beyond their noise.
+
+    Counts of persons can differ in unchanged tables: the totals have only the complete share of a person's rows.
+    """
+    if table.has_only_curves or table.regression.version == 1:
+        return False
+    flow, first = read_flow(state), float(state["model.counts"][0])
+    if flow is None or not first:  # the round of the totals was void
+        return False
+    # Incomplete rows are counted with at most the fit's whole budget, so their noise bounds that of the totals.
+    first_sd = flow["incomplete"].error * np.sqrt(3 / _TOTALS)
+    return bool(abs(first - flow["used"].value) > _DISAGREEMENT * np.hypot(first_sd, flow["used"].error))
+
+
+class ClippedLearner(SumLearner):
+    """Fits a generalised linear model, or proportional hazards that are constant between the times of the grid."""
+
+    adds_up = True
+
+    def __init__(self, study: Study) -> None:
+        super().__init__(study)
+        self._table, self._design = study.table, Design(study.table)
+        unscaled = {name: study.table.features[name] for name in study.table.unscaled}
+        self._ranges = RangeFinder(study, unscaled, _RANGES_SHARE)
+        self._sums = ClippedSums(self._design)
+        self._fit_share = fit_share(study.table)
+        self._newton = ClippedNewton(self._sums, study.noise_at(self._fit_share))
+        self._steps = max(1, round(_STEPS_PER_ROUND * (study.rounds - 1)))
+        self._measurements = study.rounds - 1 - 2 * self._steps
+        self._stages = list(self._list_stages())
+
+    @cached_property
+    def plan(self) -> tuple[SumRound, ...]:
+        return tuple(planned for _, planned in self._stages)
+
+    def initial_state(self) -> State:
+        tensors = model_tensors(self._design, is_noised=True) | BoundedResponses(self._design).target_state()
+        return tensors | self._newton.initial_state(self.study.rows) | dict(self._ranges.initial_state())
+
+    def divide(self, rows: Columns) -> Iterator[Columns]:
+        """Yield chunks that keep each person's rows together, as they are clipped together."""
+        if rows.persons is None or not len(rows):
+            yield from rows.chunks()
+            return
+        groups = rows.persons % len(list(rows.chunks()))
+        order = np.argsort(groups.astype(np.min_scalar_type(groups.max())), kind="stable")  # a radix sort
+        for members in np.split(order, np.cumsum(np.bincount(groups))[:-1]):
+            if len(members):
+                yield rows.take(members)
+
+    def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
+        stage, _ = self._stages[round_]
+        match stage:
+            case "ranges":
+                return self._ranges.sum_rows(state, rows)
+            case "totals":
+                return self._sums.sum_totals(state, rows)
+            case "histogram" | "last histogram":
+                return self._sums.sum_histogram(state, rows, is_late=stage == "last histogram")
+            case "curves":
+                return LifeTable(self._table).sum_rows(rows)
+        return self._sums.sum_moments(state, rows, with_meat=stage == "measurement")
+
+    def step(self, round_: int, state: State, total: Total | None) -> State:
+        if total is None:
+            return {}
+        stage, _ = self._stages[round_]
+        if stage == "ranges":
+            return self._standardise({**state, **self._ranges.step(state, total)})
+        if stage == "curves":
+            return LifeTable(self._table).step(total)
+        try:
+            with np.errstate(all="ignore"):  # a client may send any numbers
+                return self._fit(round_, state, total)
+        except np.linalg.LinAlgError:  # these overflowed: the round counts as void
+            return {}
+
+    def _list_stages(self) -> Iterator[tuple[Stage, SumRound]]:
+        sums = self._sums
+        totals = self._fit_share * _TOTALS / sums.totals_share
+        rest = (self._fit_share - totals) / (1 - _TOTALS)
+        for share in self._ranges.shares[: self._table.range_rounds]:
+            yield "ranges", SumRound("ranges", self._ranges.size, share)
+        yield "totals", SumRound("totals", sums.totals_size, totals)
+        weights = range(2, self._steps + 2)  # later steps need more precision
+        for weight in weights:
+            yield "histogram", SumRound(FIT, len(EDGES), rest * _HISTOGRAMS / self._steps)
+            yield "step", SumRound(FIT, sums.moments_size(with_meat=False), rest * _STEPS * weight / sum(weights))
+        yield "last histogram", SumRound(FIT, len(EDGES), rest * _LAST_HISTOGRAM)
+        measurement = sums.moments_size(with_meat=True)
+        for _ in range(self._measurements):
+            yield "measurement", SumRound(FIT, measurement, rest * MEASUREMENTS / self._measurements)
+        if self._table.survival:
+            yield "curves", SumRound("curves", LifeTable(self._table).size, _CURVES_SHARE)
+
+    def _standardise(self, state: State) -> State:
+        """Return the state with each learned input's median as its centre, and a spread as its scale."""
+        centres, scales = state["design.centres"].copy(), state["design.scales"].copy()
+        distributions = self._ranges.distributions(state)
+        for place, name in enumerate(self._design.numbers):
+            distribution = distributions.get(self._design.source(name))
+            if distribution is None:
+                continue
+            quantiles = distribution.quantiles(_QUANTILES)
+            if name not in distributions:  # a logarithm. Noise may have put the lower quantiles below 0
+                quantiles = np.log(np.maximum(quantiles, max(quantiles[-2], 1e-100) / 100))
+            least, low, median, high, most = quantiles
+            centres[place] = median
+            # The next round widens a scale that is too small, but nothing repairs one that is far too large.
+            spreads = (max((high - low) / 2, _LEAST_SPREAD * abs(median)), min((most - least) / 6, 1.0), 1.0)
+            scales[place] = next(spread for spread in spreads if spread > _NO_SPREAD)
+        return {**state, "design.centres": centres, "design.scales": scales}
+
+    def _fit(self, round_: int, state: State, total: Total) -> State:
+        stage, planned = self._stages[round_]
+        whole = total.extrapolated
+        whole = Total(whole.values, max(whole.noise_sd, self.study.noise_at(planned.share)))
+        if stage == "totals":
+            return self._newton.start(state, whole)
+        if stage in ("histogram", "last histogram"):
+            is_late = stage == "last histogram"
+            rounds_with_caps = self._measurements if is_late else 1
+            share = self.plan[round_ + 1].share * rounds_with_caps
+            return self._newton.choose_caps(state, whole, self.study.noise_at(share), is_late)
+        if stage == "step":
+            changed = self._newton.approach(state, whole, int(state["model.fitted_rounds"][0]))
+            changed |= self._newton.squeeze({**state, **changed})
+            changed |= publish_point(self._sums, state, changed["fit.point"])
+            status = Status.INCOMPLETE
+        elif self._newton.is_too_noisy(state):
+            changed = self._newton.measure(state, whole, total.coverage)
+            changed |= publish_point(self._sums, state, self._newton.solve({**state, **changed}).point)
+            status = Status.TOO_NOISY
+        else:
+            changed = self._newton.measure(state, whole, total.coverage)
+            changed |= conclude(self._sums, state, self._newton.solve({**state, **changed}))
+            measured_rounds = LateTally(*changed["late.tally"]).rounds
+            status = Status.CONVERGED if measured_rounds > self._measurements / 2 else Status.INCOMPLETE
+        fitted_rounds = state["model.fitted_rounds"] + 1
+        return changed | {"model.status": np.array([float(status)]), "model.fitted_rounds": fitted_rounds}

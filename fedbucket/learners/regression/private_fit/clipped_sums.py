@@ -1,0 +1,248 @@
+"""A client's sums for a private regression from version 2 on. A unit (row or person) adds a norm of at most 1.
+
+A unit with the whitened, squeezed score s sends a = s/max(C, ‖s‖). Few units reach the threshold C, so most have room
+left for their information over a cap T and for ssᵀ over a cap M. A trace bounds the Frobenius norm of the information,
+so these two have a joint norm of at most √((trace/T)² + (‖s‖²/M)²), and are shrunk to fit within √(1 − ‖a‖²).
+
+The parameters are the slopes, then an intercept per piece: one for a GLM, and one per interval of the grid for
+survival, which is a Poisson model with a count per interval. Arrays have one column per row.
+
+Products with the parent's tensors are summed in a fixed order, so a unit's result does not depend on its position.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.learners.regression import families
+from fedbucket.learners.regression.design import Design, pack_symmetric, packed_size
+from fedbucket.learners.regression.private_fit.responses import BoundedResponses
+from fedbucket.learners.regression.private_fit.tails import TAIL_EDGES, count_outliers
+from fedbucket.learners.sums.learner import State
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
+
+EDGES = 2.0 ** np.arange(-9, 10, 0.5)  # the upper ends of the bins of whitened score norms
+OUTLIER_SHARE = 2 / 3  # of the first round's budget, if any term is numeric
+_LARGEST = 1e12  # of the parent's whitening, coefficients and caps, and of an exposure: all products stay finite
+_LARGEST_LOG = 30.0
+_TILE = 1024  # rows that stay in the CPU cache
+
+
+class Caps(NamedTuple):
+    """The tensor `fit.caps`: C, T and M."""
+
+    score: float
+    information: float
+    meat: float
+
+
+class Moments(NamedTuple):
+    """Sums over units, all whitened. The meat of the sandwich is Σ score·scoreᵀ."""
+
+    score: Floats
+    information: Floats
+    meat: Floats
+
+
+@dataclass(frozen=True)
+class _Rows:
+    """Complete rows under the parent's model.
+
+    Attributes:
+        inputs: (parameters, n), the whitened terms without the intercept.
+        pieces: (pieces, parameters, 1), the whitened indicator of each piece.
+        residuals, variances: (pieces, n).
+        units: (n,), the index of each row's person; None where each row is a unit.
+        weights: (units,).
+        squeeze: (parameters, parameters), which shortens the whitened scores along terms that have outliers.
+    """
+
+    inputs: Floats
+    pieces: Floats
+    residuals: Floats
+    variances: Floats
+    units: NDArray[np.intp] | None
+    weights: Floats
+    squeeze: Floats
+
+    def vectors(self) -> Iterator[Floats]:
+        """Yield each piece's whitened terms, shape (parameters, n)."""
+        return (self.inputs + piece for piece in self.pieces)
+
+    def by_unit(self, values: Floats) -> Floats:
+        """Return the sums of each unit's columns."""
+        if self.units is None:
+            return values
+        return np.array([np.bincount(self.units, each, len(self.weights)) for each in values], np.float64)
+
+    def scores(self) -> Floats:
+        """Return each unit's whitened and squeezed score, shape (parameters, units)."""
+        scores = np.zeros_like(self.inputs)
+        for vectors, residuals in zip(self.vectors(), self.residuals, strict=True):
+            scores += vectors * residuals
+        return _multiply(self.squeeze, self.by_unit(scores))
+
+    def traces(self) -> Floats:
+        """Return the trace of each unit's whitened information."""
+        traces = np.zeros((1, self.inputs.shape[1]))
+        for vectors, variances in zip(self.vectors(), self.variances, strict=True):
+            traces += _squared_norms(vectors) * variances
+        return np.asarray(self.by_unit(traces)[0])
+
+
+@dataclass(frozen=True)
+class ClippedSums:
+    """The sums of one table's model."""
+
+    design: Design
+
+    @property
+    def slopes(self) -> int:
+        """The number of terms other than the intercept."""
+        return len(self.design.terms) - 1
+
+    @property
+    def pieces(self) -> int:
+        """The number of intercepts."""
+        survival = self.design.table.survival
+        return len(survival.grid) if survival else 1
+
+    @property
+    def parameters(self) -> int:
+        """The number of slopes and intercepts."""
+        return self.slopes + self.pieces
+
+    @property
+    def largest_response(self) -> float:
+        """The agreed bound on a count, or else 1."""
+        return BoundedResponses(self.design).response_range[1]
+
+    @property
+    def may_have_tail(self) -> bool:
+        """Whether the response is a number or a count, and so may have a long tail."""
+        return self.design.table.family == "gaussian" or self.largest_response > 1
+
+    @property
+    def allows_for_tail(self) -> bool:
+        """Whether the fit uses `long_tails`."""
+        return self.may_have_tail and self.design.table.regression.version > 2
+
+    @property
+    def totals_share(self) -> float:
+        """The share of `sum_totals` that counts rows, responses and exposures. The rest counts outliers."""
+        return 1 - OUTLIER_SHARE if self.design.has_number.any() else 1.0
+
+    @property
+    def totals_size(self) -> int:
+        """The length of `sum_totals`."""
+        return 1 + 2 * self.pieces + len(TAIL_EDGES) * int(self.design.has_number.sum())
+
+    def moments_size(self, with_meat: bool) -> int:
+        """Return the length of `sum_moments`."""
+        matrices = 2 if with_meat else 1
+        return self.parameters + matrices * packed_size(self.parameters)
+
+    def sum_totals(self, state: State, rows: Columns) -> Floats:
+        """Return the totals of units, responses and exposures, three parts of norm 1, and the counts of outliers."""
+        rows = self.design.complete_rows(rows)
+        responses, exposures = self._outcomes(state, rows)
+        parts = np.vstack([np.ones(len(rows)), responses / self.largest_response, np.minimum(exposures, 1)])
+        numbers = self.design.balanced_matrix(state, rows.values)[self.design.has_number]
+        outliers = np.sqrt(OUTLIER_SHARE) * count_outliers(numbers, rows.weights)
+        return np.append(np.sqrt(self.totals_share / 3) * parts @ rows.weights, outliers)
+
+    def sum_histogram(self, state: State, rows: Columns, is_late: bool = False) -> Floats:
+        """Return the counts of whitened score norms. A unit adds 1 to at most one bin.
+
+        With `allows_for_tail`, the late histogram has all clipped units in its last bin, where they exceed the noise.
+        """
+        evaluated = self._evaluate(state, rows)
+        norms = np.sqrt(_squared_norms(evaluated.scores()))
+        bins = np.searchsorted(EDGES, norms)
+        if is_late and self.allows_for_tail:
+            bins[norms > Caps(*state["fit.caps"]).score] = len(EDGES) - 1
+        return np.bincount(bins, evaluated.weights, len(EDGES) + 1)[:-1].astype(np.float64)
+
+    def sum_moments(self, state: State, rows: Columns, with_meat: bool) -> Floats:
+        """Return the score, the packed information and, if asked, the packed meat, each over its cap."""
+        caps = Caps(*np.clip(state["fit.caps"], 1 / _LARGEST, _LARGEST))
+        evaluated = self._evaluate(state, rows)
+        scores = evaluated.scores()
+        squares = _squared_norms(scores)
+        divisors = np.maximum(np.sqrt(squares), caps.score)
+        room = np.sqrt(np.maximum(1 - squares / np.square(divisors), 0))
+        meat_norms = squares / caps.meat if with_meat else 0.0
+        wanted = np.hypot(evaluated.traces() / caps.information, meat_norms)
+        kept = evaluated.weights * np.minimum(1, room / np.maximum(wanted, 1 / _LARGEST))
+        by_row = kept if evaluated.units is None else kept[evaluated.units]
+        information = np.zeros((self.parameters, self.parameters))
+        for vectors, variances in zip(evaluated.vectors(), evaluated.variances, strict=True):
+            information += (vectors * (variances * by_row)) @ vectors.T
+        matrices = [information / caps.information]
+        if with_meat:
+            matrices.append((scores * kept) @ scores.T / caps.meat)
+        return np.concatenate([scores @ (evaluated.weights / divisors), *map(pack_symmetric, matrices)])
+
+    def _outcomes(self, state: State, rows: Columns) -> tuple[Floats, Floats]:
+        """Return responses and exposures, shape (pieces, n). Time is in units of the whole grid."""
+        table, bounded = self.design.table, BoundedResponses(self.design)
+        responses = bounded.response(rows)[None]
+        if table.survival is not None:
+            ends, times = np.array([0.0, *table.survival.grid]), rows.values[table.survival.time]
+            is_last = np.maximum(np.searchsorted(ends, times), 1) == np.arange(1, len(ends))[:, None]
+            time_at_risk = np.clip(times - ends[:-1, None], 0, np.diff(ends)[:, None])
+            return responses * is_last, time_at_risk / ends[-1]
+        if table.exposure is None:
+            return responses, np.ones_like(responses)
+        with np.errstate(over="ignore"):
+            exposures = self.design.values_of(table.exposure, rows.values) / bounded.exposure_unit(state)
+        return responses, np.minimum(exposures, _LARGEST)[None]
+
+    def _evaluate(self, state: State, rows: Columns) -> _Rows:
+        rows = self.design.complete_rows(rows)
+        slopes, family = self.slopes, self.design.table.family or "poisson"
+        whitening, point = (np.clip(state[name], -_LARGEST, _LARGEST) for name in ("fit.whitening", "fit.point"))
+        terms = self.design.balanced_matrix(state, rows.values)[1:]
+        products = _multiply(np.vstack([whitening[:, :slopes], point[:slopes]]), terms)
+        linear = products[-1] + point[slopes:, None]
+        responses, exposures = self._outcomes(state, rows)
+        if family != "gaussian":
+            linear = np.clip(linear, -_LARGEST_LOG, _LARGEST_LOG)
+        means = exposures * families.mean_of(family, linear)
+        units = None if rows.persons is None else np.unique(rows.persons, return_inverse=True)[1]
+        return _Rows(
+            inputs=products[:-1],
+            pieces=whitening.T[slopes:, :, None],
+            residuals=responses - means,
+            variances=families.variance_of(family, means),
+            units=units,
+            weights=rows.weights if units is None else np.ones(units.max(initial=-1) + 1),
+            squeeze=np.clip(state["fit.squeeze"], -1, 1),
+        )
+
+
+def _multiply(matrix: Floats, columns: Floats) -> Floats:
+    """Return matrix·columns. Unlike BLAS, a sparse product adds each column's terms in a fixed order.
+
+    The last tile is padded, so that no column falls into a scalar remainder loop, which might round differently.
+    """
+    from scipy.sparse import csr_array  # imported lazily: the parent has no SciPy
+
+    factors, count = csr_array(matrix), columns.shape[1]
+    product, tile = np.empty((len(matrix), count)), np.zeros((len(columns), _TILE))
+    for start in range(0, count, _TILE):
+        width = min(_TILE, count - start)
+        tile[:, :width] = columns[:, start : start + width]
+        product[:, start : start + width] = (factors @ tile)[:, :width]
+    return product
+
+
+def _squared_norms(columns: Floats) -> Floats:
+    squares = np.zeros(columns.shape[1])
+    for line in columns:
+        squares += line * line
+    return squares

@@ -1,0 +1,182 @@
+"""How version 3 of a private regression allows for a long tail in a number or a count. All of it is post-processing.
+
+A long tail spreads over histogram bins that each hold less than the noise. A threshold that follows the visible bins
+therefore clips it, which shifts the estimates and also narrows their intervals. So the tail's end is predicted from
+the residuals' variance and the number of clipped units. The threshold makes room for a typical row at that end, and
+each level's variance allows for the few such rows that its larger whitened scores may still lose.
+
+A handful of outliers beyond that end shows in no noised count, yet can decide the pooled fit. Only the agreed bounds
+limit them, so every term's variance allows for them up to the bound.
+
+The constants are calibrated on `benchmarks.tables.skewed_tables.SKEWED_DEVELOPMENT`, not derived.
+"""
+
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.private_fit.clipped_sums import Caps, ClippedSums
+from fedbucket.learners.sums.learner import State
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.encoding import Floats
+
+IGNORED_TAIL = Notice(
+    "biased-method",
+    "This study uses the private method of version 2.",
+    "If the outcome has a long tail, as lengths of stay and costs do, its intervals can miss the pooled estimate.",
+    "Use version 3.",
+)
+
+_CLEARLY_CLIPPED = 2.0  # standard deviations of noise, beyond which clipped units count
+_CLIPPED_NORM = 3.5  # the assumed score norm of a clipped unit, in thresholds
+_MANY_CLIPPED = 5.0  # standard deviations. With more, the steps have fitted a heap of zeros, and the norms are larger
+_COLLAPSED = 0.15  # share of clipped units, beyond which the histogram says nothing about the tail
+_TINY_THRESHOLD = 0.005  # of the score norm at the bound, below which it says nothing either
+_TAIL_SCALES, _TAIL_DEVIATIONS = 20.0, 13.0  # gamma scales and standard deviations, up to which the tail reaches
+_LEAST_OF_RANGE = 0.3  # of the distance to the bound, the least that a number's tail is taken to reach
+_THRESHOLD_SHARE = 0.75  # of the score norm of a typical row at the tail's end
+_LARGEST_LEVERAGE = 2.0  # the score norm of an unusual row at the bound, over that of a typical one
+_FULLY_COUNTED = 0.5  # of the threshold. A larger score lacks room for its whole meat
+_UNSEEN_ROWS = 1.25  # of a level at the tail's end, per standard deviation of noise
+_UNSEEN_SURPLUS = 6.0  # times the meat that a level shows beyond the average
+_ROWS_AT_BOUND, _NEARER_OUTLIERS = 0.6, 3.0  # per standard deviation of noise
+_NEARER_EXCESS = 3.0  # thresholds, the most that each of the nearer outliers loses
+
+
+@dataclass(frozen=True)
+class _FittedResponse:
+    """Where the fit puts the response's mean within its bounds."""
+
+    sums: ClippedSums
+    state: State
+
+    @property
+    def norm_at_bound(self) -> float:
+        """The whitened score norm of a typical row whose response is at the farther bound."""
+        return self._distance_to_bound * self._norm_per_residual
+
+    @property
+    def _norm_per_residual(self) -> float:
+        return float(np.sqrt(self.sums.parameters / self._variance))
+
+    @cached_property
+    def _with_intercept(self) -> Floats:
+        """The intercept's row of the mean information: each term's mean, times the rows' mean variance."""
+        whitening = self.state["fit.whitening"]
+        return np.asarray(np.linalg.inv(whitening.T @ whitening)[-1])
+
+    @property
+    def _variance(self) -> np.float64:
+        return np.float64(self._with_intercept[-1])
+
+    @property
+    def _offset(self) -> float:
+        """How far a Gaussian response's mean is from the middle of its range, which is −1 to 1."""
+        return min(abs(float(self._with_intercept @ self.state["fit.point"] / self._variance)), 1 - 1e-6)
+
+    @property
+    def _distance_to_bound(self) -> float:
+        return 1 + self._offset if self.sums.design.table.family == "gaussian" else self.sums.largest_response
+
+
+@dataclass(frozen=True)
+class LongTail(_FittedResponse):
+    """The tail of the residuals, as the last histogram shows it.
+
+    Attributes:
+        rows: the estimated number of units.
+        squares: the sum of the squared score norms that the histogram shows below the steps' threshold.
+        clipped, noise_sd: the noised count of the units beyond that threshold.
+    """
+
+    rows: float
+    squares: float
+    clipped: float
+    noise_sd: float
+
+    @property
+    def least_threshold(self) -> float:
+        """The threshold below which clipping would bias every term.
+
+        The clipped units are extrapolated as a Pareto tail of index 2, up to where one is left or the bound ends it.
+        """
+        extrapolated = self._early_threshold * np.sqrt(self._clearly_clipped)
+        at_tail_end = _THRESHOLD_SHARE * self._largest_residual * self._norm_per_residual
+        return float(max(at_tail_end, min(extrapolated, _LARGEST_LEVERAGE * self.norm_at_bound)))
+
+    def find_excess(self, threshold: float) -> Floats:
+        """Return for each slope how many thresholds a row of its level loses at the tail's end; 0 for a number."""
+        design = self.sums.design
+        jumps = (np.diag(design.from_balanced()) * ~design.has_number)[1:]
+        # With a share p of the rows, a level's squared jump is 1/(p(1 − p)). Less 3, that is about (1 − p)/p.
+        leverages = np.square(self.state["fit.whitening"][:, :-1] * jumps).sum(axis=0) - 3 / self._variance
+        norms = self._largest_residual * np.sqrt(np.maximum(leverages, 0))
+        return np.asarray(np.maximum(norms / threshold - _FULLY_COUNTED, 0))
+
+    @property
+    def _early_threshold(self) -> float:
+        return Caps(*self.state["fit.caps"]).score
+
+    @property
+    def _clearly_clipped(self) -> float:
+        return max(self.clipped - _CLEARLY_CLIPPED * self.noise_sd, 0.0)
+
+    @property
+    def _has_collapsed(self) -> bool:
+        """Whether the steps may have fitted a heap of equal responses, and clipped all others."""
+        is_tiny = self._early_threshold < _TINY_THRESHOLD * self.norm_at_bound
+        return is_tiny or self._clearly_clipped > _COLLAPSED * self.rows
+
+    @cached_property
+    def _largest_residual(self) -> float:
+        """The least of the distance to the bound, and the tail's end by its scale and by its variance.
+
+        The scale is a gamma distribution's, the variance over the mean. A number's mean is measured from the nearer
+        bound, and a count's variance is that beyond Poisson's. Without skew, the scale is therefore small.
+        """
+        if self._has_collapsed:
+            return self._distance_to_bound
+        norm = _CLIPPED_NORM * self._early_threshold * np.square(max(self.clipped / (_MANY_CLIPPED * self.noise_sd), 1))
+        dispersion = float(self.squares + self._clearly_clipped * np.square(norm)) / self.rows / self.sums.parameters
+        by_variance = float(_TAIL_DEVIATIONS * np.sqrt(dispersion * self._variance))
+        if self.sums.design.table.family != "gaussian":
+            return min(self._distance_to_bound, _TAIL_SCALES * max(dispersion - 1, 0), by_variance)
+        predicted = min(self._distance_to_bound, _TAIL_SCALES * dispersion / (1 - self._offset), by_variance)
+        return max(predicted, _LEAST_OF_RANGE * self._distance_to_bound)
+
+
+def estimate_unseen(sums: ClippedSums, state: State, meat: Floats, noise_sd: float) -> Floats:
+    """Return the covariance of the whitened score that clipping may have removed. `noise_sd` is in units."""
+    return _estimate_level_tails(state, meat, noise_sd) + _estimate_outliers(sums, state, noise_sd)
+
+
+def _estimate_outliers(sums: ClippedSums, state: State, noise_sd: float) -> Floats:
+    """Return the meat that the few rows which the noise hides would lose. They may lie in any direction."""
+    threshold = Caps(*state["fit.caps"]).score
+    at_bound = np.maximum(_FittedResponse(sums, state).norm_at_bound - _FULLY_COUNTED * threshold, 0)
+    nearer = np.minimum(at_bound, _NEARER_EXCESS * threshold)
+    squares = noise_sd * (_ROWS_AT_BOUND * np.square(at_bound) + _NEARER_OUTLIERS * np.square(nearer))
+    return np.asarray(squares / sums.parameters * np.eye(sums.parameters))
+
+
+def _estimate_level_tails(state: State, meat: Floats, noise_sd: float) -> Floats:
+    """Return what the levels may have lost at the tail's end.
+
+    A level whose measured scores vary more than the average has a longer tail of its own, and loses more.
+    """
+    excess = state["fit.excess"]
+    directions = state["fit.whitening"][:, : len(excess)]
+    directions = directions / np.linalg.norm(directions, axis=0)
+    below_noise = np.square(_UNSEEN_ROWS * Caps(*state["fit.caps"]).score * noise_sd * excess)
+    surplus = np.maximum(np.diag(directions.T @ meat @ directions) - np.trace(meat) / len(meat), 0)
+    variances = below_noise + _UNSEEN_SURPLUS * np.minimum(excess, 1) * surplus
+    return np.asarray((directions * variances) @ directions.T)
+
+
+def ignores_tail(table: Table) -> bool:
+    """Return whether a private fit's response may have a long tail for which its version does not allow."""
+    sums = ClippedSums(Design(table))
+    return sums.may_have_tail and not sums.allows_for_tail

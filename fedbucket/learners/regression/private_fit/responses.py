@@ -1,0 +1,52 @@
+"""The responses and exposures of a private regression, within public bounds."""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedbucket.learners.regression import families
+from fedbucket.learners.regression.design import Design
+from fedbucket.learners.sums.learner import State
+from fedbucket.protocol.settings import Numeric
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.tables.rows.encoding import Floats
+
+EXPOSURE_SPAN = 4.0  # times its centre, up to which an exposure counts in the starting rate
+_LARGEST = 1e12  # of the parent's bound on a count
+
+
+@dataclass(frozen=True)
+class BoundedResponses:
+    """Scales and clips the responses of one table's model."""
+
+    design: Design
+
+    @property
+    def response_range(self) -> tuple[float, float]:
+        """The least and the largest response, as `response` scales it."""
+        target = self.design.table.columns[self.design.table.target]
+        if self.design.table.family == "poisson" and isinstance(target, Numeric) and target.range:
+            return 0.0, float(np.clip(target.range[1], 1 / _LARGEST, _LARGEST))
+        return (-1.0, 1.0) if self.design.table.family == "gaussian" else (0.0, 1.0)
+
+    def target_state(self) -> dict[str, Floats]:
+        """Return the centre and scale that map a Gaussian response's agreed range to [−1, 1]."""
+        if self.design.table.family != "gaussian":
+            return {"design.target": np.array([0.0, 1.0])}
+        target = self.design.table.columns[self.design.table.target]
+        low, high = target.range if isinstance(target, Numeric) and target.range else (-1.0, 1.0)
+        return {"design.target": np.array([low / 2 + high / 2, high / 2 - low / 2])}
+
+    def exposure_unit(self, state: State) -> float:
+        """Return the exposure that counts as 1 in the first round's totals; 1 for a model without exposure."""
+        name = self.design.table.exposure
+        if name is None:
+            return 1.0
+        centre = float(state["design.centres"][list(self.design.numbers).index(name)])
+        return EXPOSURE_SPAN * max(centre, 1e-100)
+
+    def response(self, rows: Columns) -> Floats:
+        """Return each row's response, within `response_range`."""
+        with np.errstate(all="ignore"):  # an agreed range may be too narrow to divide by
+            responses = families.response_of(self.design, self.target_state(), rows.values)
+        return np.clip(np.nan_to_num(responses), *self.response_range)

@@ -1,0 +1,92 @@
+"""The metrics of the federated model and its baselines, on the test set and at each client."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import Any, Literal
+
+from fedbucket.learners.results.lenient import mapping, number, numbers, text
+from fedbucket.learners.results.scores import Gain
+
+LocalModel = Literal["additive", "boosting"]
+
+BEST_ALONE = "best_alone"
+"""A site's additive model or its boosted trees, whichever has the lower cross-validated loss on its training rows."""
+LOCAL_MODELS = ("alone", "alone_boosting", BEST_ALONE)
+MODEL_ORDER = ("federated", *LOCAL_MODELS, "pooled", "pooled_boosting", "constant", "personalized")
+
+_LEADING = ("auc", "log_loss", "calibration_error", "predicted_over_observed", "accuracy", "r2")
+
+
+@dataclass(frozen=True)
+class Result:
+    """One metric of all models on the same rows.
+
+    Attributes:
+        values: by the names in `MODEL_ORDER`, where measured.
+        gains: the federated model's gain over each baseline.
+    """
+
+    metric: str
+    values: Mapping[str, float]
+    gains: Mapping[str, Gain]
+
+
+@dataclass(frozen=True)
+class ClientResult:
+    """The models' metrics at one client.
+
+    Attributes:
+        rows: the number of rows evaluated.
+        own: whether they are the client's held-out rows instead of the common test set.
+        personalized_gains: the gain of its personalised model over its better local model, by metric.
+        best_alone_model: which one that is; None if it has only one.
+    """
+
+    client: str
+    rows: int
+    own: bool
+    results: Mapping[str, Result]
+    personalized_gains: Mapping[str, Gain] = field(default_factory=dict)
+    best_alone_model: str | None = None
+
+
+def metric_order(names: Iterable[str]) -> list[str]:
+    """Return the names with the leading metrics first, then the others by name."""
+    return sorted(names, key=lambda name: (_LEADING.index(name) if name in _LEADING else len(_LEADING), name))
+
+
+def results_of(models: Mapping[str, Any], gains: Mapping[str, Any]) -> dict[str, Result]:
+    """Turn metrics and gains by model into results by metric; metrics that the federated model lacks are dropped."""
+    found = {model: numbers(metrics) for model, metrics in models.items()}
+    return {
+        name: Result(
+            name,
+            {model: metrics[name] for model, metrics in found.items() if name in metrics},
+            {model: gain for model, by_name in gains.items() if (gain := _gain(mapping(by_name).get(name)))},
+        )
+        for name in metric_order(found.get("federated", {}))
+    }
+
+
+def client_result(client: str, found: Mapping[str, Any]) -> ClientResult:
+    gains = {"alone": found.get("gains"), BEST_ALONE: found.get("gains_over_best_alone")}
+    results = results_of(mapping(found.get("metrics")), gains)
+    stated = mapping(found.get("personalized_gains_over_best_alone", found.get("personalized_gains")))
+    personalized = {name: gain for name in results if (gain := _gain(stated.get(name)))}
+    rows, chosen = int(number(found.get("rows")) or 0), text(found.get("best_alone_model"))
+    return ClientResult(client, rows, bool(found.get("own")), results, personalized, chosen)
+
+
+def _gain(found: object) -> Gain | None:
+    known = numbers(found)
+    return Gain(gain=known["gain"], low=known.get("low"), high=known.get("high")) if "gain" in known else None
+
+
+def mean_of(by_client: Mapping[str, Any]) -> dict[str, float]:
+    """Return the means of those metrics that all clients have."""
+    found = [numbers(metrics) for metrics in by_client.values()]
+    common = set.intersection(*map(set, found)) if found else set()
+    return {name: fmean(metrics[name] for metrics in found) for name in common}

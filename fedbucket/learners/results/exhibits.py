@@ -1,0 +1,171 @@
+"""Tables and figures as data. They hold finished text and plain numbers, and know no output format."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from fedbucket.learners.results.comparison import Result
+from fedbucket.wording import SPACE
+
+CI = f"95{SPACE}% CI"
+
+
+class Mark(NamedTuple):
+    """A value to draw, with its interval if it has one. A reference level is drawn hollow."""
+
+    value: float
+    low: float | None = None
+    high: float | None = None
+    is_reference: bool = False
+
+
+@dataclass(frozen=True)
+class Axis:
+    """An axis of a plot.
+
+    Attributes:
+        scale: "percent" writes shares as percentages, and "date" takes ordinal days.
+        limits: the ends; None fits them to the data.
+        reference: a value that gets a line, such as no effect.
+    """
+
+    label: str = ""
+    scale: Literal["linear", "log", "percent", "date"] = "linear"
+    limits: tuple[float, float] | None = None
+    reference: float | None = None
+
+
+@dataclass(frozen=True)
+class Row:
+    """One row of a table. Without cells it is the heading of the indented rows below it.
+
+    Attributes:
+        mark: its point in the table's forest plot.
+        full_label: the label where the row stands without its heading.
+    """
+
+    label: str
+    cells: tuple[str, ...] = ()
+    mark: Mark | None = None
+    is_indented: bool = False
+    is_strong: bool = False
+    full_label: str | None = None
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table as a journal prints it.
+
+    Attributes:
+        name: its id on a page, and the stem of its files.
+        head: the headings, starting with that of the labels. A line break starts a smaller second line.
+        axis: makes it a forest plot of the rows' marks.
+        plotted: the index of the cell that the marks stand for.
+    """
+
+    name: str
+    caption: str
+    head: tuple[str, ...]
+    rows: tuple[Row, ...]
+    notes: tuple[str, ...] = ()
+    axis: Axis | None = None
+    plotted: int = 0
+
+    @property
+    def is_forest(self) -> bool:
+        """Whether it has anything to draw."""
+        return self.axis is not None and any(row.mark and not row.mark.is_reference for row in self.rows)
+
+
+class Point(NamedTuple):
+    """A point of a series. `low` and `high` bound y, and `left` and `right` bound x."""
+
+    x: float
+    y: float
+    low: float | None = None
+    high: float | None = None
+    left: float | None = None
+    right: float | None = None
+
+
+@dataclass(frozen=True)
+class Series:
+    """A line with a band for its intervals or, with `is_scatter`, single points with bars."""
+
+    name: str
+    points: tuple[Point, ...]
+    is_scatter: bool = False
+
+
+@dataclass(frozen=True)
+class LinePlot:
+    """Series on two axes.
+
+    Attributes:
+        footer_title, footer: numbers below the plot, such as those at risk: per row a name, and texts with
+            their places on the x axis.
+    """
+
+    title: str
+    x: Axis
+    y: Axis
+    series: tuple[Series, ...]
+    has_diagonal: bool = False
+    footer_title: str = ""
+    footer: tuple[tuple[str, tuple[tuple[float, str], ...]], ...] = ()
+
+
+@dataclass(frozen=True)
+class DotPlot:
+    """One labelled row per item, with a mark for each of `series`; None where it has no value."""
+
+    title: str
+    axis: Axis
+    series: tuple[str, ...]
+    rows: tuple[tuple[str, tuple[Mark | None, ...]], ...]
+    has_bars: bool = False
+
+
+@dataclass(frozen=True)
+class RoundsPlot:
+    """One metric of the federated model by round, beside what the baselines reach.
+
+    Attributes:
+        scored: each round's number and value.
+        constant: what the constant baseline is called.
+    """
+
+    title: str
+    result: Result
+    scored: Sequence[tuple[int, float | None]]
+    void: Sequence[int]
+    constant: str
+
+
+@dataclass(frozen=True)
+class HeatMap:
+    """A coloured cell for each of `rows` and `columns`. The colours are strongest at ±`limit`, and vanish at 0."""
+
+    title: str
+    x_label: str
+    y_label: str
+    columns: tuple[str, ...]
+    rows: tuple[str, ...]
+    values: tuple[tuple[float, ...], ...]
+    limit: float
+
+
+Plot = LinePlot | DotPlot | RoundsPlot | HeatMap
+
+
+@dataclass(frozen=True)
+class Figure:
+    """One or more plots under one caption. `name` is its id on a page, and the stem of its file."""
+
+    name: str
+    caption: str
+    plots: tuple[Plot, ...]
+    notes: tuple[str, ...] = ()
+
+
+Exhibit = Table | Figure

@@ -1,0 +1,123 @@
+"""95 % intervals that hold with few events or none, for counts with or without privacy noise."""
+
+import math
+
+import numpy as np
+
+from fedbucket.learners.results.intervals import LEAST_CLARITY, Estimate, Z, around, between, guard_selection
+
+FEW_EVENTS = 100  # below which a count without noise gets Poisson's exact limits
+_FEW_PAIRED = 50  # rows of the rarer outcome, below which an AUC gets a score interval too
+_NEAR_BOUNDARY = 3.5  # rows, up to which Wilson's limit is too close to the estimate
+_LEAST_DISPERSION = 0.1
+_LEAST_DIVISOR = 0.1  # the lower limit of the expected events, over their estimate
+_SERIES_TERMS = 400  # of the incomplete gamma function, enough for `FEW_EVENTS`
+
+
+def find_poisson_limits(events: float) -> tuple[float, float]:
+    """Return the exact limits of a Poisson mean (Garwood, 1936), for a count up to about `FEW_EVENTS`.
+
+    Example:
+        find_poisson_limits(4) is about (1.09, 10.24)
+    """
+    return _find_gamma_quantile(events, 0.025) if events > 1e-6 else 0.0, _find_gamma_quantile(events + 1, 0.975)
+
+
+def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
+    """Return counted / (counted + others) with Wilson's interval; None without rows, or if noise hides them.
+
+    The errors are those of independent noise, whose variance the score test adds to the binomial one. Up to three
+    rows from either end, the limit is Poisson's, as Brown, Cai and DasGupta (2001) advise.
+    """
+    rows, noise_sd = counted.value + others.value, math.hypot(counted.error, others.error)
+    if rows < 0.5 or rows <= LEAST_CLARITY * noise_sd:
+        return None
+    guard = guard_selection(rows / noise_sd) if noise_sd else 1.0
+    own, both, hits = (guard * counted.error) ** 2, (guard * noise_sd) ** 2, min(max(counted.value, 0.0), rows)
+    # The roots of (hits − p·rows)² = Z² (p(1 − p)·rows + (1 − p)²·own + p²·(both − own))
+    leading = rows**2 + Z**2 * (rows - both)
+    centre = (hits * rows + Z**2 * (rows / 2 - own)) / leading
+    reach = math.sqrt(max(centre**2 - (hits**2 - Z**2 * own) / leading, 0.0))
+    low, high = centre - reach, centre + reach
+    if hits < _NEAR_BOUNDARY:
+        low = min(low, find_poisson_limits(hits)[0] / rows)
+    if rows - hits < _NEAR_BOUNDARY:
+        high = max(high, 1 - find_poisson_limits(rows - hits)[0] / rows)
+    return between(hits / rows, max(low, 0.0), min(high, 1.0))
+
+
+def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) -> Estimate | None:
+    """Return observed over expected events; None if none is expected, or noise hides how many.
+
+    The count's limits are combined with the divisor's error by the method of Donner and Zou (2012).
+
+    Args:
+        observed: its error is that of the noise alone.
+    """
+    value, (least, most) = expected.value, expected.ends
+    if least <= max(_LEAST_DIVISOR * value, 1e-100):
+        return None
+    events = max(observed.value, 0.0)
+    fewest, most_events = _find_count_limits(events, observed.error, rows)
+    # The roots of (events − ratio·value)² = (the count's margin)² + ratio²·(the divisor's margin)²
+    lower, upper = fewest * (2 * events - fewest), most_events * (2 * events - most_events)
+    shrunk, grown = least / value * (2 - least / value), most / value * (2 - most / value)
+    low = lower / (events + math.sqrt(max(events**2 - grown * lower, 0.0))) if fewest > 0 else 0.0
+    high = (events + math.sqrt(max(events**2 - shrunk * upper, 0.0))) / shrunk
+    return between(events / value, low / value, high / value)
+
+
+def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float) -> Estimate:
+    """Return the same ratio as a meta-analysis of logarithms takes it: above 0, with the error value × se(log).
+
+    Without noise, the variance of the logarithm is the usual 1/events, and no event counts as half of one. With noise,
+    the error is read off the upper limit: the delta method would give a site without visible events no weight.
+    """
+    events = max(observed.value, observed.error / 2, 0.5)
+    relative = math.sqrt(_find_dispersion(events, rows) / events)
+    if observed.error:
+        relative = max(relative, math.log(_find_count_limits(events, observed.error, rows)[1] / events) / Z)
+    ratio = events / expected.value
+    least, most = expected.ends
+    return around(ratio, ratio * math.hypot(relative, math.log(most / least) / (2 * Z)))
+
+
+def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
+    """Return an AUC or a concordance whose interval, with few events, includes that of Newcombe (2006)."""
+    events, others = max(events, 1.0), max(others, 1.0)
+    if min(events, others) >= _FEW_PAIRED:
+        return auc
+    areas = np.linspace(0, 1, 2001)
+    shared = ((events + others) / 2 - 1) * ((1 - areas) / (2 - areas) + areas / (1 + areas))
+    variances = areas * (1 - areas) * (1 + shared) / (events * others)
+    ends = [*areas[np.square(areas - auc.value) <= Z**2 * variances].tolist(), *auc.ends]
+    return between(auc.value, min(ends), max(ends))
+
+
+def _find_count_limits(events: float, noise_sd: float, rows: float) -> tuple[float, float]:
+    """Return the limits of the expected count: Poisson's, or those of a score test that includes the noise."""
+    if not noise_sd and events < FEW_EVENTS:
+        return find_poisson_limits(events)
+    dispersion = _find_dispersion(events, rows)
+    centre = events + Z**2 * dispersion / 2
+    reach = Z * math.sqrt(dispersion * events + (Z * dispersion / 2) ** 2 + noise_sd**2)
+    return max(centre - reach, 0.0), centre + reach
+
+
+def _find_dispersion(events: float, rows: float) -> float:
+    """Return a count's variance over its mean: Poisson's with few events, and otherwise the binomial one."""
+    return 1.0 if events < FEW_EVENTS else max(1 - events / max(rows, events), _LEAST_DISPERSION)
+
+
+def _find_gamma_quantile(shape: float, share: float) -> float:
+    """Return a quantile of the gamma distribution, by bisection on its series. The parent's side has no SciPy."""
+    low, high = 0.0, shape + 4 * math.sqrt(shape) + 4
+    divisors = shape + np.arange(1, _SERIES_TERMS)
+    for _ in range(36):
+        middle = (low + high) / 2
+        first = math.exp(shape * math.log(middle) - middle - math.lgamma(shape + 1))
+        if first * (1 + np.cumprod(middle / divisors).sum()) < share:
+            low = middle
+        else:
+            high = middle
+    return (low + high) / 2

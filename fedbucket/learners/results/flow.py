@@ -1,0 +1,206 @@
+"""The flow of rows as a diagram: how many the sites have, how many are left out and why, and how many are used."""
+
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from fedbucket.learners.results.exhibits import Row, Table
+from fedbucket.learners.results.intervals import Estimate, Z, around, between
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.rounding import format_count, format_percent
+from fedbucket.learners.results.stored_tables import parse_field
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.tables.checks.exclusions import MANY
+from fedbucket.wording import SPACE, some
+
+FLOW_TABLES = ("row-flow", "missing-sites")
+"""The names of a summary's tables that belong to the flow of rows."""
+BEFORE_INCLUSION = {"malformed": "Malformed line", "excluded": "Inclusion criteria not met"}
+AFTER_INCLUSION = {
+    "without_person": "No person named",
+    "without_outcome": "Outcome missing or not valid",
+    "incomplete": "Input missing, unlisted or not valid",
+    "unpredicted": "No event at the site, or no follow-up up to the horizon",
+    "undeclared": "Beyond the declared number",
+}
+CHANGED_ROWS = Notice(
+    "changed-rows",
+    "The number of rows changed during the study, because a table was refreshed or a site missed rounds.",
+    "The counts and the estimates may describe different rows, and the change alone can make a fit fail.",
+    "Repeat the study, and refresh tables only between studies.",
+)
+_CLEAR = 4.0  # standard deviations of noise
+_MOST_COLUMNS = 5  # in a reason
+_MARGINS = (
+    f"± is the 95{SPACE}% margin of the privacy noise. Every study draws new noise, so counts differ between studies."
+)
+
+
+@dataclass(frozen=True)
+class Stage:
+    """One box of the diagram, and the counts that leave the flow between it and the next box.
+
+    Attributes:
+        count: as text; empty if the study cannot tell.
+        leaving: the reason and the count of each.
+    """
+
+    label: str
+    count: str
+    leaving: tuple[tuple[str, str], ...] = ()
+
+
+@dataclass(frozen=True)
+class Flow:
+    """The diagram, from the top.
+
+    Attributes:
+        used: how many rows or persons the result is from; None if the study does not count them.
+    """
+
+    nouns: str
+    stages: tuple[Stage, ...]
+    notes: tuple[str, ...]
+    used: Estimate | None
+
+    @property
+    def title(self) -> str:
+        """Its heading."""
+        return f"Flow of {self.nouns}"
+
+    @property
+    def table(self) -> Table:
+        """The same as a table."""
+        rows = []
+        for stage in self.stages:
+            rows.append(Row(stage.label, (stage.count,)))
+            rows += [Row(reason, (count,), is_indented=True) for reason, count in stage.leaving]
+        return Table("flow", self.title, ("Stage", "Count"), tuple(rows), self.notes)
+
+
+def read_counts(summary: Mapping[str, Any]) -> dict[str, Estimate] | None:
+    """Return the count of each fate in a summary; None if the study does not count its rows."""
+    counts = (summary.get("row_flow") or {}).get("counts")
+    return None if counts is None else {fate: parse_field(Estimate, each, "row_flow") for fate, each in counts.items()}
+
+
+def list_columns(settings: FederationSettings, required: Sequence[str] = ()) -> dict[str, list[str]]:
+    """Return the columns behind each reason. `required` are those whose cells can make a row incomplete."""
+    table = settings.table
+    assert table is not None, "only a table has rows"
+    columns = {
+        "excluded": sorted(table.include),
+        "without_person": [table.person] if table.person else [],
+        "without_outcome": [table.outcome] if table.outcome else [],
+        "incomplete": list(required),
+    }
+    return {fate: names for fate, names in columns.items() if names}
+
+
+def name_reason(reason: str, columns: Sequence[str]) -> str:
+    """Return a reason with the columns behind it."""
+    return f"{reason} ({some(columns, _MOST_COLUMNS)})" if columns else reason
+
+
+def can_occur(settings: FederationSettings, fate: str, count: Estimate) -> bool:
+    """Return whether rows can have this fate in a study. The count of any other fate is pure noise."""
+    assert settings.table is not None, "only a table has rows"
+    return {
+        "malformed": count.value > 5 * count.error + 0.5,
+        "undeclared": count.value > 0,
+        "unpredicted": count.value > 0,
+        "without_outcome": settings.table.outcome is not None,
+        "excluded": bool(settings.table.include),
+        "without_person": settings.table.person is not None and not settings.protects_persons,
+    }.get(fate, True)
+
+
+def add_counts(counts: Iterable[Estimate]) -> Estimate:
+    """Return the sum of counts with independent noise.
+
+    A count may have been raised to 0. The value keeps that, so that no total is smaller than its parts. The interval is
+    centred on the sum without it, which is unbiased.
+    """
+    counts = list(counts)
+    unraised = [each.value if each.value > 0 else min(each.ends[1] - Z * each.error, 0.0) for each in counts]
+    low, high = around(sum(unraised), math.hypot(*(each.error for each in counts))).within(0).ends
+    value = sum(each.value for each in counts)
+    return between(value, min(low, value), max(high, value))
+
+
+def measure_loss(settings: FederationSettings, counts: Mapping[str, Estimate]) -> Estimate | None:
+    """Return the share of the included rows that was left out; None unless it clearly exceeds the noise."""
+    lost = [
+        count
+        for fate, count in counts.items()
+        if fate in AFTER_INCLUSION and can_occur(settings, fate, count) and count.value > _CLEAR * count.error
+    ]
+    if not lost:
+        return None
+    total = add_counts(lost)
+    included = total.value + sum(counts[fate].value for fate in ("used", "held_out") if fate in counts)
+    return around(total.value / included, total.error / included)
+
+
+def warn_of_loss(settings: FederationSettings, summary: Mapping[str, Any]) -> Iterator[Notice]:
+    """Yield a notice if the released counts show that many of the included rows were left out."""
+    counts = read_counts(summary) or {}
+    share = measure_loss(settings, counts)
+    if share is None or share.ends[0] <= MANY:
+        return
+    fate = max(counts.keys() & AFTER_INCLUSION.keys(), key=lambda each: (counts[each].value, each))
+    columns = summary["row_flow"].get("columns") or list_columns(settings)
+    amount = f"{'About ' if share.error else ''}{format_percent(share.value)}"
+    yield Notice(
+        "rows-left-out",
+        f"{amount} of the included {Names(settings).nouns} were left out, which can bias the result.",
+        f"The main reason: {name_reason(AFTER_INCLUSION[fate].lower(), columns.get(fate, ()))}.",
+    )
+
+
+def build_flow(
+    settings: FederationSettings,
+    counts: Mapping[str, Estimate] | None,
+    notes: Iterable[str],
+    last_stage: str,
+    columns: Mapping[str, Sequence[str]] | None = None,
+) -> Flow:
+    """Return the diagram of a table study.
+
+    Args:
+        counts: by fate, as in `row_flow` of a summary; None if the study does not count them.
+        last_stage: what happened to the used rows, such as "Analysed".
+        columns: those behind each reason, as in `row_flow`. None takes what the settings tell.
+    """
+    assert settings.table is not None, "only a table has rows"
+    names, behind = Names(settings), columns or list_columns(settings)
+    nouns = names.nouns
+    if counts is None:
+        declared = sum(entry.examples for entry in settings.client)
+        return Flow(nouns, (Stage("Declared by the sites", f"{declared:,}"),), tuple(notes), None)
+    counts = {fate: count for fate, count in counts.items() if can_occur(settings, fate, count)}
+    lacks_held_out = settings.table.holds_out_rows and "held_out" not in counts
+
+    def describe_stage(label: str, remaining: Iterable[Estimate], reasons: Mapping[str, str]) -> Stage:
+        leaving = [
+            (name_reason(reason, [names.label(name) for name in behind.get(fate, ())]), counts[fate])
+            for fate, reason in reasons.items()
+            if fate in counts
+        ]
+        total = "" if lacks_held_out else format_count(add_counts(remaining), with_margin=True)
+        return Stage(label, total, tuple((reason, format_count(count, with_margin=True)) for reason, count in leaving))
+
+    later = AFTER_INCLUSION | {"held_out": "Held out for evaluation"}
+    if settings.table.include:
+        included = [count for fate, count in counts.items() if fate not in BEFORE_INCLUSION]
+        stages = [
+            describe_stage("In the sites' tables", counts.values(), BEFORE_INCLUSION),
+            describe_stage("Met the inclusion criteria", included, later),
+        ]
+    else:
+        stages = [describe_stage("In the sites' tables", counts.values(), BEFORE_INCLUSION | later)]
+    stages.append(Stage(last_stage, format_count(counts["used"], with_margin=True)))
+    margins = [_MARGINS] if any(count.error for count in counts.values()) else []
+    return Flow(nouns, tuple(stages), (*margins, *notes), counts["used"])

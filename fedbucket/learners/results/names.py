@@ -1,0 +1,107 @@
+"""What results call columns, levels and rows: the study's labels, units and noun, or else its column names."""
+
+from dataclasses import dataclass
+
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.tables.columns import Column
+from fedbucket.wording import series
+
+_PERSON_NOUNS = {
+    *("adult", "applicant", "baby", "borrower", "child", "customer", "donor", "employee", "individual", "infant"),
+    *("man", "member", "mother", "participant", "patient", "person", "resident", "respondent", "student", "subject"),
+    "woman",
+}
+_MOST_INPUTS = 20  # that a sentence names
+_IRREGULAR = {"child": "children", "man": "men", "woman": "women"}
+
+
+@dataclass(frozen=True)
+class Names:
+    """The words of one study.
+
+    Example:
+        names = Names(settings)
+        f"{names.with_unit('age')} of {names.nouns}"  # "Age, years of patients"
+    """
+
+    settings: FederationSettings
+
+    @property
+    def noun(self) -> str:
+        """What the study counts, in the singular."""
+        return self._forms[0]
+
+    @property
+    def nouns(self) -> str:
+        """What the study counts, in the plural."""
+        return self._forms[1]
+
+    @property
+    def _forms(self) -> tuple[str, str]:
+        """The study's noun, unless it would call several rows of one person persons, or a person a row."""
+        table = self.settings.table
+        if table is None:
+            return "example", "examples"
+        singular, _, plural = (table.noun or "row").partition("/")
+        is_person = singular.lower() in _PERSON_NOUNS
+        if self.settings.protects_persons and not is_person:
+            return "person", "persons"
+        if is_person and table.person is not None and not self.settings.protects_persons:
+            return "row", "rows"
+        return singular, plural or _pluralize(singular)
+
+    def label(self, name: str) -> str:
+        """Return a column's label, or else its name."""
+        return getattr(self._column(name), "label", None) or name
+
+    def phrase(self, name: str) -> str:
+        """Return a column's label for the middle of a sentence. A column name keeps its case.
+
+        So does a label that begins with an acronym, or reads as a proper name: "Glasgow Coma Scale", "Crohn's disease".
+        """
+        label = self.label(name)
+        first, *others = label.split() or [""]
+        is_proper = first.endswith(("'s", "’s")) or (bool(others) and _is_capitalized(others[0]))
+        if label == name or is_proper or not _is_capitalized(first):
+            return label
+        return label[0].lower() + label[1:]
+
+    def unit(self, name: str) -> str | None:
+        """Return a column's unit."""
+        return getattr(self._column(name), "unit", None)
+
+    def with_unit(self, name: str) -> str:
+        """Return a column's label with its unit: "Age, years"."""
+        unit = self.unit(name)
+        return f"{self.label(name)}, {unit}" if unit else self.label(name)
+
+    def condition(self, name: str, level: str) -> str:
+        """Return the phrase for rows that have a level: "smoker = yes"."""
+        return f"{self.phrase(name)} = {name_level(level)}"
+
+    def list_inputs(self) -> str:
+        """Return a table's inputs as a phrase, or their number if they are many."""
+        inputs = self.settings.table.inputs if self.settings.table else []
+        return (
+            series([self.phrase(name) for name in inputs]) if len(inputs) <= _MOST_INPUTS else f"{len(inputs)} inputs"
+        )
+
+    def _column(self, name: str) -> Column | None:
+        return self.settings.table.columns.get(name) if self.settings.table else None
+
+
+def name_level(level: str) -> str:
+    """Return a category's level, which may be empty."""
+    return level or "(empty)"
+
+
+def _is_capitalized(word: str) -> bool:
+    return word[:1].isupper() and word[1:].islower()
+
+
+def _pluralize(noun: str) -> str:
+    if noun in _IRREGULAR:
+        return _IRREGULAR[noun]
+    if noun.endswith("y") and noun[-2:-1] not in "aeiou":
+        return f"{noun[:-1]}ies"
+    return f"{noun}es" if noun.endswith(("s", "x", "ch", "sh")) else f"{noun}s"

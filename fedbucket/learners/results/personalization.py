@@ -1,0 +1,40 @@
+"""Whether a site has gained by personalising, for the terminal and the console."""
+
+from collections.abc import Iterator, Mapping
+
+from fedbucket.learners.results.comparison import BEST_ALONE, metric_order
+from fedbucket.learners.results.exhibits import CI, Row, Table
+from fedbucket.learners.results.scores import Gain, Scores, gains
+from fedbucket.wording import gained, label, metric, model_label, sentence
+
+_OTHERS = {"federated": "the federated model", BEST_ALONE: "your better local model"}
+
+
+def judge_personalization(scores: Mapping[str, Scores]) -> Iterator[str]:
+    """Yield one sentence for each model that the personalised one is compared with, on the leading metric."""
+    for model, phrase in _OTHERS.items():
+        by_metric = gains(scores["personalized"], scores[model]) if model in scores else {}
+        for name in metric_order(by_metric)[:1]:
+            gain = by_metric[name]
+            figure = f"the gain in {label(name)} is {gained(name, gain)}"
+            yield f"The personalised model is {_judge(gain)} {phrase}: {figure}."
+
+
+def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
+    """Return each model's metrics on the held-out rows."""
+    models = [model for model in (BEST_ALONE, "federated", "personalized") if model in scores]
+    gain, rows = gains(scores["personalized"], scores["federated"]), []
+    for name in metric_order(set(gain).intersection(*(scores[model].metrics for model in models))):
+        values = (metric(name, scores[model].metrics[name]) for model in models)
+        rows.append(Row(label(name), (*values, gained(name, gain[name]))))
+    head = ("Measure", *(sentence(model_label(model)) for model in models), f"Gain over federated ({CI})")
+    return Table("personalization", f"On {scores['federated'].rows:,} held-out rows", head, tuple(rows), ())
+
+
+def _judge(gain: Gain) -> str:
+    if not gain.gain:
+        return "as good as"
+    direction = "better than" if gain.gain > 0 else "worse than"
+    if gain.low is None or gain.high is None:
+        return f"possibly {direction}"
+    return f"not significantly {direction}" if gain.low <= 0 <= gain.high else f"significantly {direction}"

@@ -1,0 +1,70 @@
+"""A random-effects summary of one figure over the sites, and its heterogeneity."""
+
+import math
+from collections.abc import Sequence
+from typing import Literal
+
+import numpy as np
+
+from fedbucket.learners.results.intervals import Estimate, between
+from fedbucket.learners.results.scores import students_t
+from fedbucket.protocol.documents import Document
+from fedbucket.tables.rows.encoding import Floats
+
+Scale = Literal["logit", "log", "identity"]
+_LIMITS = {"logit": (1e-3, 1 - 1e-3), "log": (1e-9, math.inf), "identity": (-math.inf, math.inf)}
+
+
+class Pooled(Document):
+    """The mean of the sites' true figures.
+
+    Attributes:
+        tau_squared: their variance, on `scale`.
+        i_squared: the share of the observed variance that is not error.
+    """
+
+    mean: Estimate
+    scale: Scale
+    tau_squared: float
+    i_squared: float
+    sites: int
+
+
+def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
+    """Return the summary of DerSimonian and Laird (1986); None for fewer than two sites.
+
+    The interval is that of Hartung and Knapp (2001), never narrower than with their factor at 1: with few sites, the
+    usual normal interval misses too often.
+    """
+    if len(figures) < 2:
+        return None
+    values = np.clip([each.value for each in figures], *_LIMITS[scale])
+    effects, slopes = _transform(values, scale)
+    variances = np.maximum(np.square([each.error for each in figures] / slopes), 1e-200)
+    weights, freedom = 1 / variances, len(figures) - 1
+    spread = float(weights @ np.square(effects - np.average(effects, weights=weights)))  # Cochran's Q
+    effective_weight = float(weights.sum() - weights @ (weights / weights.sum()))
+    tau_squared = max(0.0, (spread - freedom) / max(effective_weight, 1e-200))
+    weights = 1 / (variances + tau_squared)
+    mean = float(np.average(effects, weights=weights))
+    factor = max(1.0, float(weights @ np.square(effects - mean)) / freedom)
+    half = students_t(freedom) * math.sqrt(factor / weights.sum())
+    estimate = between(*(_invert(each, scale) for each in (mean, mean - half, mean + half)))
+    i_squared = max(0.0, 1 - freedom / spread) if spread else 0.0
+    return Pooled(mean=estimate, scale=scale, tau_squared=tau_squared, i_squared=i_squared, sites=len(figures))
+
+
+def _transform(values: Floats, scale: Scale) -> tuple[Floats, Floats]:
+    """Return the values on `scale`, and the derivatives of the inverse transform there."""
+    if scale == "logit":
+        return np.log(values / (1 - values)), values * (1 - values)
+    if scale == "log":
+        return np.log(values), values
+    return values, np.ones(len(values))
+
+
+def _invert(effect: float, scale: Scale) -> float:
+    if scale == "identity":
+        return effect
+    odds = math.exp(min(effect, 30.0))
+    return odds / (1 + odds) if scale == "logit" else odds

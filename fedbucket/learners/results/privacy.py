@@ -1,0 +1,97 @@
+"""The privacy of a result, for one line of a terminal and for the methods paragraph."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from fedbucket.learners.results.lenient import mapping, number
+from fedbucket.learners.results.rounding import format_spent
+from fedbucket.protocol.notices import Notice
+from fedbucket.wording import WITHOUT_NOISE, series, short, some
+
+INCOMPLETE = "The summary lacks its ε, unit or δ, and none means anything without the others."
+WEAK_EPSILON = 10.0  # beyond it, an outcome can become tens of thousands of times as likely
+NO_COLLUSION = Notice(
+    "no-collusion",
+    "No collusion is allowed for.",
+    "Secure aggregation can fail if one member works with the coordinator, or loses its key.",
+)
+_SITE_FIGURES = "Site effects make each site's size, outcome rate and input means visible"
+_TO_HOLDERS = "Every holder of the model learns each site's rate, also under secure aggregation."
+_DECLINE = "To decline, create the study with --no-site-effects."
+NOISED_SITE_DISCLOSURE = Notice("noised-site-effects", f"{_SITE_FIGURES}, with noise.", _TO_HOLDERS, _DECLINE)
+EXACT_SITE_DISCLOSURE = Notice("site-effects", f"{_SITE_FIGURES}, without noise.", _TO_HOLDERS, _DECLINE)
+_NOT_RECORDED = "not recorded: assume that there was none"
+
+
+@dataclass(frozen=True)
+class Privacy:
+    """A guarantee, or the lack of one.
+
+    Attributes:
+        brief: ε with its unit and δ, as a phrase.
+        sentence: the same for the methods paragraph.
+        notices: why the guarantee is weaker than it looks.
+    """
+
+    is_private: bool
+    brief: str
+    sentence: str
+    notices: tuple[Notice, ...] = ()
+
+
+def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true_bound: float | None = None) -> Privacy:
+    """Return what the field `privacy` of a summary states.
+
+    Args:
+        unit_names: what to call a unit of privacy, such as "patient" for "person".
+        true_bound: the ε that a row can cost under an outdated hold-out rule; None under any other.
+    """
+    if privacy.get("mechanism") is None:
+        return Privacy(False, _NOT_RECORDED, f"Differential privacy is {_NOT_RECORDED}.")
+    if privacy["mechanism"] == "none":
+        brief = WITHOUT_NOISE[bool(privacy.get("secure_aggregation"))]
+        return Privacy(False, brief, "No differential privacy was applied.")
+    epsilon, delta = number(privacy.get("epsilon")), number(privacy.get("delta"))
+    if epsilon is None or delta is None or not privacy.get("unit"):
+        return Privacy(True, INCOMPLETE, INCOMPLETE, (Notice("unstated-privacy", INCOMPLETE),))
+    unit = unit_names.get(privacy["unit"], str(privacy["unit"]))
+    change = "replacing" if privacy.get("adjacency") == "replace-one" else "adding or removing"
+    whose = "all data of one site" if privacy["unit"] == "client" else f"one {unit} at one site"
+    brief = f"ε = {short(epsilon)} per {unit}, δ = {short(delta)}"
+    sentence = (
+        f"The analysis was differentially private, with ε = {short(epsilon)} and δ = {short(delta)} for "
+        f"{change} {whose}"
+    )
+    if (unmasked := number(privacy.get("epsilon_if_masks_fail"))) is not None:
+        brief += f" (ε = {format_spent(unmasked)} if secure aggregation fails)"
+        sentence += f" (ε = {format_spent(unmasked)} if secure aggregation failed)"
+    notices = _list_notices(privacy, epsilon)
+    if true_bound is not None:
+        limit = (
+            f"under its outdated hold-out rule, the true bound is ε = {format_spent(true_bound)} for the same "
+            "unit and δ"
+        )
+        sentence = f"{sentence}; {limit}"
+        notices += (Notice("outdated-holdout", f"This study's ε is understated: {limit}."),)
+    return Privacy(True, brief, f"{sentence}.", notices)
+
+
+def _list_notices(privacy: Mapping[str, Any], epsilon: float) -> tuple[Notice, ...]:
+    spent = [
+        number(mapping(ledger).get("epsilon_spent")) or 0.0 for ledger in mapping(privacy.get("by_client")).values()
+    ]
+    notices = []
+    if max([epsilon, *spent]) > WEAK_EPSILON:
+        notices.append(Notice("weak-epsilon", "A privacy budget above 10 is a weak guarantee in the worst case."))
+    devices = mapping(privacy.get("unshown_devices"))
+    if devices and privacy["unit"] == "example":
+        kinds = series(sorted({str(device) for device in devices.values()}))
+        notices.append(
+            Notice(
+                "unverified-device",
+                f"{some(sorted(devices))} computed on {kinds}, where it has not been shown that one row leaves the "
+                "rounding of others alone: the guarantee assumes that.",
+            )
+        )
+    return tuple(notices)

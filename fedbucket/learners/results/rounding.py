@@ -1,0 +1,193 @@
+"""Numbers as text, rounded to the precision that their intervals support. Downloads keep every digit."""
+
+import math
+
+from fedbucket.learners.results.intervals import Estimate
+from fedbucket.wording import SPACE
+
+WITHHELD = "withheld"
+NOT_GIVEN = "\N{EN DASH}"
+UNSAFE = "†"
+"""Follows an exact count that is small enough to identify someone."""
+LARGEST_UNSAFE = 4
+
+_MOST_DECIMALS = 8
+_LARGEST_PLAIN = 1e15
+
+
+def format_number(value: float, decimals: int) -> str:
+    """Return a number with grouped thousands. Negative `decimals` round to tens, hundreds and so on.
+
+    Example:
+        format_number(11143.2, -1) == "11,140"
+    """
+    if abs(value) >= _LARGEST_PLAIN or (decimals > _MOST_DECIMALS and value):
+        digits = min(max(_exponent(value) + decimals + 1, 2), 12)
+        text = f"{value:.{digits}g}"
+    else:
+        shown = min(max(decimals, 0), _MOST_DECIMALS)
+        text = f"{round(value, decimals) + 0.0:,.{shown}f}"  # adding 0.0 turns −0.0 into 0.0
+    return text.replace("-", "\N{MINUS SIGN}", 1) if text.startswith("-") else text
+
+
+def format_significant(value: float, digits: int = 3) -> str:
+    """Return a number with so many significant digits, but with all digits before the point."""
+    return format_number(value, max(0, decimals_for(value, digits))) if value else "0"
+
+
+def decimals_for(size: float, digits: int = 1) -> int:
+    """Return the decimals that show `digits` significant digits of a number: 70 needs −1, and 0.04 needs 2."""
+    return digits - 1 - _exponent(size)
+
+
+def margin_of(estimate: Estimate) -> float:
+    """Return the distance from the value to the farther end of its interval."""
+    low, high = estimate.ends
+    return max(estimate.value - low, high - estimate.value, 0.0)
+
+
+def round_margin(margin: float) -> float:
+    """Return a margin rounded up to one significant digit."""
+    if not margin:
+        return 0.0
+    step = 10.0 ** _exponent(margin)
+    return float(f"{math.ceil(margin / step - 1e-9) * step:.1g}")
+
+
+def format_margin(margin: float) -> str:
+    """Return a margin rounded up to one significant digit, without its ± sign."""
+    rounded = round_margin(margin)
+    return format_number(rounded, decimals_for(rounded))
+
+
+def format_estimate(estimate: Estimate, interval_name: str = "") -> str:
+    """Return a value and its interval, to two significant digits of the interval's width.
+
+    Example:
+        format_estimate(between(6.7953, 5.1, 8.49), "95 % CI") == "6.8 (95 % CI 5.1 to 8.5)"
+    """
+    low, high = estimate.ends
+    if not high > low:
+        return format_significant(estimate.value)
+    return _join(estimate, decimals_for(high - low, 2), interval_name)
+
+
+def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
+    """Return a ratio, an AUC or a similar score with its interval: two decimals, and more if these say too little."""
+    low, high = estimate.ends
+    decimals = 2
+    if low >= 10:
+        decimals = 1 if low < 100 else 0
+    elif low > 0 and high < 0.1:
+        decimals = decimals_for(high, 2)
+    if high > low:
+        decimals = max(decimals, decimals_for((high - low) / 2))
+    texts = [format_number(each, decimals) for each in (estimate.value, low, high)]
+    for place, number in enumerate((estimate.value, low, high)):
+        if low > 0 and number < 10.0**-decimals:  # a ratio is never 0
+            texts[place] = format_number(number, decimals_for(number))
+        elif number >= 100 and high > 2 * low:
+            texts[place] = format_number(number, 0) if number < 1e6 else f"{number:.1e}"
+    return _bracket(texts[0], texts[1], texts[2], interval_name)
+
+
+def format_percent(share: float, decimals: int = 0, sign: bool = True) -> str:
+    """Return a share as a percentage. One that would round to 0 or 100, but is neither, is marked with < or >."""
+    step, percent = 10.0**-decimals, 100 * share
+    if 1e-9 < percent < step:
+        text = f"<{format_number(step, decimals)}"
+    elif 100 - step < percent < 100 - 1e-9:
+        text = f">{format_number(100 - step, decimals)}"
+    else:
+        text = format_number(percent, decimals)
+    return f"{text}{SPACE}%" if sign else text
+
+
+def format_share(estimate: Estimate, interval_name: str = "", sign: bool = True) -> str:
+    """Return a share and its interval as percentages: whole, unless the interval is narrower than a point."""
+    low, high = estimate.ends
+    decimals = min(max(decimals_for(100 * (high - low)), 0), 3) if high > low else 0
+    ends = (format_percent(end, decimals, sign=False) for end in (low, high))
+    return _bracket(format_percent(estimate.value, decimals, sign), next(ends), next(ends), interval_name)
+
+
+def format_count(count: Estimate, with_margin: bool = False, most: float = math.inf) -> str:
+    """Return a count. A noised one is rounded to its margin's digit, or is a range if its interval includes 0.
+
+    An exact count from 1 to 4 is marked as unsafe to publish. `most` is the printed size of the count's group, which
+    rounding does not exceed.
+    """
+    margin = round_margin(margin_of(count))
+    if not margin:
+        whole = round(count.value)
+        return f"{whole:,}{UNSAFE}" if 1 <= whole <= LARGEST_UNSAFE else f"{whole:,}"
+    margin = max(margin, 1.0)
+    low, high = count.ends
+    if low < 0.5 or (with_margin and round_count(count) < margin):
+        return f"{max(math.floor(low), 0):,} to {math.ceil(min(high, most)):,}"
+    text = format_number(min(round_count(count), most), 0)
+    return f"{text}{SPACE}±{SPACE}{format_margin(margin)}" if with_margin else text
+
+
+def round_count(count: Estimate) -> float:
+    """Return a count rounded to its margin's digit, but with at least two significant digits."""
+    margin = max(round_margin(margin_of(count)), 1.0)
+    return round(count.value, min(max(decimals_for(margin), decimals_for(count.value, 2)), 0))
+
+
+def format_by_margin(estimate: Estimate) -> str:
+    """Return a mean or a quartile with at least two significant digits, within a quarter of its margin.
+
+    Example:
+        format_by_margin(between(54.3, 42.0, 60.0)) == "54"
+    """
+    value, margin = estimate.value, margin_of(estimate)
+    if not margin or abs(value) < margin / 1000:
+        return format_significant(0.0 if margin else value, 4)
+    by_margin = min(decimals_for(round_margin(margin)), max(decimals_for(value, 4), 0))
+    decimals = max(by_margin, decimals_for(value, 2))
+    while abs(round(value, decimals) - value) > margin / 4 and decimals < decimals_for(value, 12):
+        decimals += 1
+    return format_number(value, decimals)
+
+
+def describe_count(count: Estimate, nouns: str) -> str:
+    """Return a count for a sentence: "about 11,140 patients" if it is noised."""
+    text = format_count(count)
+    is_rounded = margin_of(count) > 0 and " to " not in text
+    return f"about {text} {nouns}" if is_rounded else f"{text} {nouns}"
+
+
+def format_p(p_value: float) -> str:
+    """Return a p-value: two decimals, and three below 0.1."""
+    if p_value < 0.001:
+        return "<0.001"
+    if p_value > 0.99:
+        return ">0.99"
+    return f"{p_value:.3f}" if p_value < 0.0995 else f"{p_value:.2f}"
+
+
+def round_epsilon(epsilon: float) -> float:
+    """Return a computed ε, rounded up to three significant digits. The margin of a calibration does not show."""
+    if not 0 < epsilon < math.inf:
+        return epsilon
+    decimals = 2 - math.floor(math.log10(epsilon))
+    return round(math.ceil(epsilon * 10.0**decimals - 1e-4) / 10.0**decimals, decimals)
+
+
+def format_spent(epsilon: float) -> str:
+    """Return a computed ε, rounded up to one decimal."""
+    return f"{math.ceil(10 * epsilon - 1e-6) / 10:.1f}"
+
+
+def _join(estimate: Estimate, decimals: int, interval_name: str) -> str:
+    value, low, high = (format_number(each, decimals) for each in (estimate.value, *estimate.ends))
+    return _bracket(value, low, high, interval_name)
+
+
+def _bracket(value: str, low: str, high: str, interval_name: str) -> str:
+    return f"{value} ({interval_name} {low} to {high})" if interval_name else f"{value} ({low} to {high})"
+
+
+def _exponent(value: float) -> int:
+    return math.floor(math.log10(abs(value))) if value and math.isfinite(value) else 0

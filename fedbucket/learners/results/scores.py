@@ -1,0 +1,155 @@
+"""A model's metrics on a set of rows, and confidence intervals for the difference between two models."""
+
+import re
+from collections.abc import Mapping, Sequence
+from math import sqrt
+from statistics import fmean, stdev
+from typing import Literal
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.records import Metrics
+
+Answer = Literal["majority class", "mean"]
+
+_ERRORS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}
+_STUDENTS_T = (1.959964, 2.372271, 2.822499, 2.555850, 1.589534)  # coefficients of the powers of 1/degrees
+_EXACT_T = {1: 12.706205, 2: 4.302653, 3: 3.182446, 4: 2.776445, 5: 2.570582}  # where that series is too low
+_ROUNDING = 1e-9  # a relative width below this is rounding error
+_ERRORS_INSIDE = re.compile("loss|error|entropy|deviance|perplexity|rmse|rmsle")  # also of "logloss" and "BCELoss"
+
+
+class Scores(Document):
+    """One model on one set of rows.
+
+    Attributes:
+        rows: the number of rows.
+        metrics: the finite metrics of all rows.
+        partial: the jackknife's metrics, each without one group of rows. Models that are evaluated on the same rows
+            have the same groups. Empty if there are too few rows, or if a subset cannot be evaluated.
+    """
+
+    rows: int
+    metrics: Metrics
+    partial: tuple[Metrics, ...] = ()
+
+
+class ConstantScores(Scores):
+    """The scores of the constant baseline: the majority class, or the mean."""
+
+    answer: Answer
+
+
+ScoresBySet = Mapping[str, Scores]
+"""One model's scores by evaluation set: "" is the common test set, and a client's id its held-out rows."""
+
+
+class ClientEvaluation(Document):
+    """The scores of the newest global model, the local-only model and the constant baseline on the same rows.
+
+    Attributes:
+        round: the number of the global model.
+        alone: trained to convergence on the client's data only, without noise; None unless rows are `held_out`.
+        constant: None for a NumPy task, whose targets only its own code sees, and unless rows are `held_out`.
+        held_out: false for a model that was fitted on all rows, whose scores on them are optimistic.
+        alone_boosting, best_alone: of a table, the client's boosted trees, and the better of those and its additive
+            model by cross-validation.
+        notices: what the client must know before it uses the model.
+    """
+
+    federation: str
+    round: int
+    federated: Scores
+    alone: Scores | None
+    constant: ConstantScores | None
+    held_out: bool = True
+    alone_boosting: Scores | None = None
+    best_alone: Scores | None = None
+    notices: tuple[Notice, ...] = ()
+
+
+class Gain(Document):
+    """By how much one model is better than another on the same rows; negative where it is worse.
+
+    Attributes:
+        low, high: the 95 % confidence interval, or None.
+    """
+
+    gain: float
+    low: float | None = None
+    high: float | None = None
+
+
+def is_error(metric: str) -> bool:
+    """Return whether lower is better, by a metric's name: "mae", "log_loss" or "MSELoss", but not "neg_log_loss"."""
+    words = {word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", metric)}
+    return bool(words & _ERRORS or _ERRORS_INSIDE.search(metric.lower())) and not words & {"neg", "negative"}
+
+
+def gains(model: Scores, over: Scores) -> dict[str, Gain]:
+    """Return the gain of `model` over another model on the same rows, by metric."""
+    return {name: _gain(model, over, name) for name in model.metrics if name in over.metrics}
+
+
+def _gain(model: Scores, over: Scores, metric: str) -> Gain:
+    """Return the gain, with a grouped jackknife interval (Miller, 1974) from Student's t.
+
+    The difference is paired, so errors that both models make cancel. Agreement on few rows does not prove equality:
+    the variance of an accuracy is increased by 1/(n + 2)², as if the models had disagreed on one more row
+    (Agresti and Min, 2005). Another metric has no interval if no group changes the difference.
+    """
+    sign = -1 if is_error(metric) else 1
+    whole = sign * (model.metrics[metric] - over.metrics[metric])
+    groups = len(model.partial)
+    if groups < 2 or any(metric not in part for part in (*model.partial, *over.partial)):
+        return Gain(gain=whole)
+    parts = [sign * (one[metric] - other[metric]) for one, other in zip(model.partial, over.partial, strict=True)]
+    variance = stdev([groups * whole - (groups - 1) * part for part in parts]) ** 2 / groups
+    if metric == "accuracy":
+        variance += 1 / (model.rows + 2) ** 2
+    half = students_t(groups - 1) * sqrt(variance)
+    if half <= _ROUNDING * max(abs(model.metrics[metric]), abs(over.metrics[metric])):
+        return Gain(gain=whole)
+    return Gain(gain=whole, low=whole - half, high=whole + half)
+
+
+def students_t(degrees: int) -> float:
+    """Return the 97.5th percentile of Student's t (Abramowitz and Stegun, 26.7.5).
+
+    It is accurate to 0.01 %, and avoids the slow import of SciPy.
+    """
+    if degrees in _EXACT_T:
+        return _EXACT_T[degrees]
+    return sum(term * (1 / degrees) ** power for power, term in enumerate(_STUDENTS_T))
+
+
+def average(scores: Sequence[Scores]) -> Scores:
+    """Return the mean of several models' metrics on the same rows; raises ValueError if there are none."""
+    partial = zip(*(each.partial for each in scores), strict=False)
+    return Scores(
+        rows=scores[0].rows,
+        metrics=_mean([each.metrics for each in scores]),
+        partial=tuple(_mean(part) for part in partial),
+    )
+
+
+def together(places: Sequence[Scores]) -> Scores:
+    """Return one model's scores on the rows of several places, by the mean over places, weighted by their rows.
+
+    For accuracy this equals the pooled value. The jackknife leaves out each group of each place once.
+    """
+    weights = [each.rows for each in places]
+    metrics = [each.metrics for each in places]
+    partial = [
+        _mean([*metrics[:at], part, *metrics[at + 1 :]], weights)
+        for at, each in enumerate(places)
+        for part in each.partial
+    ]
+    whole = all(each.partial for each in places)
+    return Scores(rows=sum(weights), metrics=_mean(metrics, weights), partial=tuple(partial) if whole else ())
+
+
+def _mean(metrics: Sequence[Metrics], weights: Sequence[int] | None = None) -> Metrics:
+    """Return the means of those metrics that all have."""
+    common = [name for name in metrics[0] if all(name in each for each in metrics)]
+    return {name: fmean([each[name] for each in metrics], weights) for name in common}

@@ -1,0 +1,25 @@
+"""Notices as fields of summary.json: `notices` has them typed, and `model_warnings` has their texts."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
+
+from fedbucket.learners.results.lenient import mapping, names
+from fedbucket.protocol.notices import SEVERITIES, Code, Notice, list_warning_texts, without_repeats
+
+
+def store_notices(notices: Sequence[Notice]) -> dict[str, Any]:
+    """Return both fields."""
+    return {"notices": [notice.to_json() for notice in notices], "model_warnings": list_warning_texts(notices)}
+
+
+def read_notices(fields: Mapping[str, Any]) -> tuple[Notice, ...]:
+    """Return the notices in a summary. Before 0.4.0, it had only their texts."""
+    typed = [_read_notice(mapping(entry)) for entry in fields.get("notices") or ()]
+    texts = [Notice("recorded", text) for text in names(fields.get("model_warnings"))]
+    return without_repeats(notice for notice in (*typed, *texts) if notice.sentence)
+
+
+def _read_notice(entry: Mapping[str, Any]) -> Notice:
+    code, sentence, detail, remedy = (str(entry.get(name) or "") for name in ("code", "sentence", "detail", "remedy"))
+    known = cast(Code, code if code in SEVERITIES else "recorded")
+    return Notice(known, sentence, detail, remedy, tuple(names(entry.get("snippet"))))

@@ -1,0 +1,126 @@
+"""Tables with every digit, as a summary stores them and a CSV file holds them, and their form for a reader."""
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, TypeVar
+
+from pydantic import Field
+
+from fedbucket.extras import own_errors
+from fedbucket.learners.results.exhibits import (
+    Axis,
+    DotPlot,
+    Exhibit,
+    Figure,
+    LinePlot,
+    Mark,
+    Point,
+    Row,
+    Series,
+    Table,
+)
+from fedbucket.learners.results.intervals import Estimate
+from fedbucket.learners.results.rounding import NOT_GIVEN, format_significant
+from fedbucket.protocol.documents import Document
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
+
+ESTIMATE_COLUMNS = ("term", "estimate", "low", "high", "p")
+Cell = str | int | float | None
+_Parsed = TypeVar("_Parsed", bound=Document)
+_MOST_BARS = 20
+
+
+class DataTable(NamedTuple):
+    """The content of the file `name`.csv."""
+
+    name: str
+    columns: Sequence[str]
+    rows: Sequence[Sequence[Any]]
+
+    def frame(self) -> "DataFrame":
+        """Return it as a pandas data frame. A figure that is missing or withheld is NaN."""
+        with own_errors("pandas"):
+            from pandas import DataFrame
+        rows = [[math.nan if cell is None else cell for cell in row] for row in self.rows]
+        return DataFrame(rows, columns=list(self.columns))
+
+    def _repr_html_(self) -> str:
+        return f'<div class="tex2jax_ignore mathjax_ignore">{self.frame().to_html(index=False, max_rows=60)}</div>'
+
+
+class ResultTable(Document):
+    """One table in the field `tables` of a summary.
+
+    Attributes:
+        name: identifies it on the page, and is the stem of its CSV file.
+        rows: the first cell of a row is its label. None is a figure that is missing or withheld.
+        notes: sentences that belong below it.
+        chart: "bars" draws the second column by label, and "lines" each further column over the first.
+            "forest" draws the last three columns as an estimate with its interval by label, and the last row as their
+            summary. "calibration" draws these over the column before them.
+        is_detail: whether a terminal leaves it to the page and the exports.
+    """
+
+    name: Annotated[str, Field(pattern=r"^[a-z][a-z0-9-]*$")]
+    title: str
+    columns: tuple[str, ...]
+    rows: tuple[tuple[Cell, ...], ...]
+    notes: tuple[str, ...] = ()
+    chart: Literal["bars", "lines", "forest", "calibration"] | None = Field(
+        None, exclude_if=lambda chart: chart is None
+    )
+    is_detail: bool = Field(False, exclude_if=lambda is_detail: not is_detail)
+
+    @property
+    def data(self) -> DataTable:
+        """Its CSV file."""
+        return DataTable(self.name, self.columns, self.rows)
+
+    def present(self) -> list[Exhibit]:
+        """Return its chart of bars or lines, if it has one, and the table with rounded numbers."""
+        rows = tuple(Row(_format_cell(row[0]), tuple(map(_format_cell, row[1:]))) for row in self.rows)
+        table = Table(self.name, self.title, self.columns, rows, self.notes)
+        has_numbers = any(isinstance(cell, float) for row in self.rows for cell in row[1:])
+        if self.chart not in ("bars", "lines") or not has_numbers:
+            return [table]
+        plot = self._plot_bars() if self.chart == "bars" else self._plot_lines()
+        return [Figure(f"{self.name}-chart", self.title, (plot,), self.notes), table]
+
+    def _plot_bars(self) -> DotPlot:
+        bars = [(str(row[0]), (Mark(row[1]),)) for row in self.rows if isinstance(row[1], float)]
+        axis = Axis(self.columns[1], reference=0.0)
+        return DotPlot(self.title, axis, (self.columns[1],), tuple(bars[:_MOST_BARS]), has_bars=True)
+
+    def _plot_lines(self) -> LinePlot:
+        series = []
+        for column, name in enumerate(self.columns[1:], start=1):
+            pairs = [(row[0], row[column]) for row in self.rows]
+            points = tuple(Point(float(x or 0), y) for x, y in pairs if isinstance(y, float))
+            if points:
+                series.append(Series(name, points))
+        return LinePlot(self.title, Axis(self.columns[0]), Axis(), tuple(series))
+
+
+def parse_field(document: type[_Parsed], content: object, field: str) -> _Parsed:
+    """Return the typed form of a summary's field; raises InvalidDocument."""
+    return document.from_bytes(json.dumps(content).encode(), f"{field} in summary.json")
+
+
+def tables_in(summary: Mapping[str, Any]) -> list[ResultTable]:
+    """Return the tables in a run's summary; raises InvalidDocument."""
+    return [parse_field(ResultTable, each, "tables") for each in summary.get("tables", ())]
+
+
+def _format_cell(cell: Cell) -> str:
+    if cell is None:
+        return NOT_GIVEN
+    return format_significant(cell) if isinstance(cell, float) else str(cell)
+
+
+def tabulate_estimates(estimates: Mapping[str, Estimate | None]) -> DataTable:
+    """Return figures without p-values, by their terms. None is a figure that is withheld."""
+    rows = [(term, each.value, *each.ends, None) if each else (term, *[None] * 4) for term, each in estimates.items()]
+    return DataTable("estimates", ESTIMATE_COLUMNS, rows)

@@ -1,0 +1,76 @@
+"""A study's result as every output renders it: the terminal, the report, the console and the exports."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from fedbucket.learners.results.exhibits import Exhibit, Table
+from fedbucket.learners.results.flow import Flow
+from fedbucket.learners.results.intervals import Estimate
+from fedbucket.learners.results.privacy import Privacy
+from fedbucket.learners.results.stored_tables import DataTable
+from fedbucket.protocol.notices import Notice, list_warning_texts
+
+
+class Answer(NamedTuple):
+    """One sentence, of which `key` is emphasised."""
+
+    before: str
+    key: str = ""
+    after: str = ""
+
+    def __str__(self) -> str:
+        return self.before + self.key + self.after
+
+
+@dataclass(frozen=True)
+class StudyResult:
+    """What a study found. A kind of model fills in its own part, and `report.reader.read_result` adds the rest.
+
+    Attributes:
+        title: what kind of result it is, such as "Odds ratios".
+        answer: None if there is no result yet, or none at all.
+        context: sentences below the answer.
+        notices: everything that qualifies the answer. Outputs show them beside it.
+        exhibits: the tables and figures for a paper. The first table is the one that a terminal shows.
+        details: further tables and figures, which a page folds.
+        methods: the sentences of the methods paragraph.
+        estimates: the model's metrics on held-out rows, by which runs are compared.
+        data: the same numbers with every digit, one table per CSV file.
+        main_figures: those behind the answer, unless they are `estimates`. Its columns start as `ESTIMATE_COLUMNS`.
+        last_stage: what the flow of rows calls those that were used.
+        released_answer: the study's own answer, where `answer` has a local run's exact figures instead.
+    """
+
+    title: str
+    answer: Answer | None = None
+    context: tuple[str, ...] = ()
+    notices: tuple[Notice, ...] = ()
+    exhibits: tuple[Exhibit, ...] = ()
+    details: tuple[Exhibit, ...] = ()
+    methods: tuple[str, ...] = ()
+    estimates: Mapping[str, Estimate] = field(default_factory=dict)
+    data: tuple[DataTable, ...] = ()
+    last_stage: str = "Analysed"
+    flow: Flow | None = None
+    privacy: Privacy | None = None
+    released_answer: Answer | None = None
+
+    def as_released(self) -> "StudyResult":
+        """Return the result that leads with what the study has released, as a publication must."""
+        if self.released_answer is None:
+            return self
+        context = (str(self.answer), *self.context)
+        return replace(self, answer=self.released_answer, context=context, released_answer=None)
+
+    main_figures: DataTable | None = None
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The texts of the notices that are more than notes."""
+        return tuple(list_warning_texts(self.notices))
+
+    def list_tables(self, with_details: bool = False) -> Iterator[Table]:
+        """Yield the tables among the exhibits, and then those among the details."""
+        exhibits = (*self.exhibits, *self.details) if with_details else self.exhibits
+        yield from (exhibit for exhibit in exhibits if isinstance(exhibit, Table))

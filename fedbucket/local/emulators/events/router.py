@@ -1,0 +1,237 @@
+"""Deliver bucket events to function hosts as Pub/Sub and Event Grid do: at least once, in any order.
+
+    with Router(Chaos(seed=7)) as router, gcs(router.gcs_object) as environment, gcp_function(…) as host:
+        router.subscribe(PubSub("parent", host))
+        router.timer(host, "/", period=2.0)
+
+Each notification is posted until the function has answered with a status below 300, or its subscription gives it up:
+that is a dead letter. Everything happens in threads of the calling process.
+"""
+
+import json
+import logging
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from threading import Condition, Event, Thread
+from typing import Any, Literal
+
+from fedbucket.local.delivery import Chaos, Delivery, Queue
+from fedbucket.local.emulators.events.calls import Caller, Failed, Request
+from fedbucket.local.emulators.events.notifications import Notification, event_grid, object_finalized
+from fedbucket.local.emulators.events.subscriptions import Subscription
+from fedbucket.local.emulators.hosts.functions import Host
+from fedbucket.protocol.triggers.events import ObjectCreated
+
+PUT_BACK = 201  # an Azure host's status when the function has succeeded and has enqueued its message again
+
+
+@dataclass(frozen=True)
+class DeliveryAttempt:
+    """One attempt to deliver a notification.
+
+    Attributes:
+        subscription: its name.
+        number: 1 for the first try of this copy.
+        started: seconds since the epoch.
+        seconds: how long it took.
+        status: the function's; 0 without an answer.
+        outcome: what becomes of the notification; `dead` is final.
+    """
+
+    subscription: str
+    created: ObjectCreated
+    number: int
+    started: float
+    seconds: float
+    status: int
+    outcome: Literal["done", "again", "dead"]
+
+
+@dataclass(frozen=True)
+class DeadLetter:
+    """A notification that was given up.
+
+    Attributes:
+        where: the name of the poison queue, or of the topic for dead letters.
+        attempts: how often it was tried.
+        body: as it came from the cloud.
+    """
+
+    subscription: str
+    where: str
+    created: ObjectCreated
+    attempts: int
+    body: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class _Posted:
+    subscription: Subscription
+    workers: ThreadPoolExecutor
+    notification: Notification
+    at: float
+
+
+class Router:
+    """Delivers notifications from its own threads, within its context.
+
+    Args:
+        chaos: None delivers each notification once, if nothing fails. Otherwise some are repeated, delayed or
+            reordered, or fail after the function has done its work.
+        tell: called after each attempt, from several threads.
+        dead_letters: a file to which dead letters are appended, one JSON line each.
+
+    Attributes:
+        dead_letters: the abandoned notifications, in order.
+    """
+
+    def __init__(
+        self,
+        chaos: Chaos | None = None,
+        tell: Callable[[DeliveryAttempt], None] = lambda attempt: None,
+        dead_letters: Path | None = None,
+    ) -> None:
+        self.dead_letters: list[DeadLetter] = []
+        self._file = dead_letters
+        self._on_attempt = tell
+        self._queue: Queue[_Posted] = Queue(chaos)
+        self._subscribed: list[tuple[Subscription, ThreadPoolExecutor]] = []
+        self._caller = Caller()
+        self._in_flight = 0
+        self._changed = Condition()
+        self._stopping = Event()
+        self._threads: list[Thread] = []
+
+    def __enter__(self) -> "Router":
+        self._start(self._dispatch)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        with self._changed:
+            self._stopping.set()
+            self._changed.notify_all()
+        self._caller.break_off()
+        for thread in self._threads:
+            thread.join()
+        for _subscription, workers in self._subscribed:
+            workers.shutdown(cancel_futures=True)
+
+    @property
+    def idle(self) -> bool:
+        """Whether no notification is pending and no function is running.
+
+        An emulator may be about to report an object that has just been created.
+        """
+        with self._changed:
+            return self._in_flight == 0 and self._queue.next_due is None
+
+    def subscribe(self, subscription: Subscription) -> None:
+        """Deliver what is created in the subscription's bucket from now on."""
+        with self._changed:
+            self._subscribed.append((subscription, ThreadPoolExecutor(subscription.concurrency)))
+
+    def timer(self, host: Host, path: str, period: float) -> None:
+        """Call a function `period` seconds from now, and again that long after each time that it has ended.
+
+        Args:
+            path: "/" of a GCP function; "/admin/functions/NAME" of an Azure function.
+        """
+        self._start(lambda: self._tick(host, path, period))
+
+    def gcs_object(self, resource: Mapping[str, Any]) -> None:
+        """Announce a new object of Cloud Storage. This is the callback for `gcs`."""
+        self._post(object_finalized(resource))
+
+    def blob(self, event: Mapping[str, Any]) -> None:
+        """Announce a new blob, given its Event Grid event. This is the callback for `azure`."""
+        self._post(event_grid(event))
+
+    def _post(self, notification: Notification) -> None:
+        with self._changed:
+            now = time.monotonic()
+            for subscription, workers in self._subscribed:
+                if subscription.bucket == notification.created.bucket:
+                    self._queue.post(_Posted(subscription, workers, notification, now), now)
+            self._changed.notify_all()
+
+    def _dispatch(self) -> None:
+        with self._changed:
+            while not self._stopping.is_set():
+                for delivery in self._queue.due(time.monotonic()):
+                    self._in_flight += 1
+                    failing = self._queue.failure(delivery)
+                    delivery.event.workers.submit(self._deliver, replace(delivery, failing=failing))
+                due = self._queue.next_due
+                self._changed.wait(None if due is None else max(0.0, due - time.monotonic()))
+
+    def _deliver(self, delivery: Delivery[_Posted]) -> None:
+        """Call the function, and then acknowledge, retry or dead-letter the notification."""
+        try:
+            started, clock = time.time(), time.monotonic()
+            status, failed = self._call_function(delivery)
+            if not self._stopping.is_set():
+                self._settle(delivery, started, time.monotonic() - clock, status, failed)
+        except Exception:
+            logging.exception("delivery of %s", delivery.event.notification.created)
+        finally:
+            with self._changed:
+                self._in_flight -= 1
+                self._changed.notify_all()
+
+    def _call_function(self, delivery: Delivery[_Posted]) -> tuple[int, Failed | None]:
+        if delivery.failing == "before":
+            return 0, "raised"
+        posted = delivery.event
+        request = posted.subscription.request(posted.notification, delivery.copy, delivery.attempt)
+        status, failed = self._caller.post(posted.subscription.host, request)
+        return status, "raised" if delivery.failing == "after" else failed
+
+    def _settle(
+        self, delivery: Delivery[_Posted], started: float, seconds: float, status: int, failed: Failed | None
+    ) -> None:
+        posted, now = delivery.event, time.monotonic()
+        wait = posted.subscription.wait(delivery.attempt, now - posted.at, failed) if failed else None
+        put_back = posted.subscription.pulled and not failed and status == PUT_BACK
+        again = put_back or wait is not None
+        outcome: Literal["done", "again", "dead"] = "again" if again else "dead" if failed else "done"
+        created = posted.notification.created
+        try:
+            self._on_attempt(
+                DeliveryAttempt(posted.subscription.name, created, delivery.attempt, started, seconds, status, outcome)
+            )
+        finally:  # an error in the callback must not lose the notification
+            with self._changed:
+                if outcome == "dead":
+                    self._dead_letter(delivery)
+                elif put_back:
+                    self._queue.post(posted, now)
+                elif wait is not None and failed == "nobody" and posted.subscription.pulled:
+                    self._queue.postpone(delivery, now + wait)
+                elif wait is not None:
+                    self._queue.retry(delivery, now, wait)
+
+    def _dead_letter(self, delivery: Delivery[_Posted]) -> None:
+        subscription, notification = delivery.event.subscription, delivery.event.notification
+        letter = DeadLetter(
+            subscription.name, subscription.dead, notification.created, delivery.attempt, notification.body
+        )
+        self.dead_letters.append(letter)
+        if self._file is not None:
+            with self._file.open("a") as file:
+                file.write(json.dumps(asdict(letter)) + "\n")
+
+    def _tick(self, host: Host, path: str, period: float) -> None:
+        while not self._stopping.wait(period):
+            with self._changed:
+                self._in_flight += 1
+            self._caller.post(host, Request(path, {"Content-Type": "application/json"}, {}, timeout=1800.0))
+            with self._changed:
+                self._in_flight -= 1
+
+    def _start(self, work: Callable[[], None]) -> None:
+        thread = Thread(target=work, daemon=True)
+        self._threads.append(thread)
+        thread.start()

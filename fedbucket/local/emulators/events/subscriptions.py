@@ -1,0 +1,143 @@
+"""How each cloud delivers a bucket's notifications to a function, and how it retries.
+
+The waits between attempts are shortened by the factor `SCALE`. A function's time limit is not.
+"""
+
+import json
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Protocol
+
+from fedbucket.local.emulators.events.calls import Failed, Request
+from fedbucket.local.emulators.events.notifications import Notification, queue_message
+from fedbucket.local.emulators.hosts.functions import Host
+
+SCALE = 1 / 200  # of a cloud's waits: Pub/Sub's first, 10 s, becomes 50 ms
+
+
+class Subscription(Protocol):
+    """The route from one bucket to one function."""
+
+    @property
+    def name(self) -> str:
+        """Its name in logs."""
+
+    @property
+    def bucket(self) -> str:
+        """The bucket's name, as in `ObjectCreated`."""
+
+    @property
+    def host(self) -> Host:
+        """The function's host."""
+
+    @property
+    def concurrency(self) -> int:
+        """The number of concurrent calls."""
+
+    @property
+    def dead(self) -> str:
+        """The name of the dead-letter topic or poison queue."""
+
+    @property
+    def pulled(self) -> bool:
+        """Whether the host fetches messages, so that its downtime uses up no attempts."""
+
+    def request(self, notification: Notification, copy: int, attempt: int) -> Request:
+        """Return the request for an attempt, counted from 1."""
+
+    def wait(self, attempt: int, age: float, failed: Failed) -> float | None:
+        """Return the seconds until the next attempt, or None to give up; `age` is the notification's, in seconds."""
+
+
+@dataclass(frozen=True)
+class PubSub:
+    """GCS to a Cloud Run function: notifications of the bucket, pushed by a subscription as `infra/` makes it.
+
+    Attributes:
+        longest: seconds between two deliveries at most; the first wait is `first`, each next one twice as long.
+        tries: after so many deliveries it is a dead letter.
+        timeout: seconds that Pub/Sub waits for an answer.
+    """
+
+    bucket: str
+    host: Host
+    first: float = 10 * SCALE
+    longest: float = 270 * SCALE
+    tries: int = 100
+    timeout: float = 600.0
+    pulled = False
+    dead = "objects-dead"
+
+    @property
+    def name(self) -> str:
+        return f"gs://{self.bucket} → {self.host.name}"
+
+    @property
+    def concurrency(self) -> int:
+        return self.host.instances
+
+    def request(self, notification: Notification, copy: int, attempt: int) -> Request:
+        return Request("/", notification.headers, {**notification.body, "deliveryAttempt": attempt}, self.timeout)
+
+    def wait(self, attempt: int, age: float, failed: Failed) -> float | None:
+        if attempt >= self.tries:
+            return None
+        return min(self.longest, self.first * 2.0 ** min(attempt - 1, 30))
+
+
+@dataclass(frozen=True)
+class StorageQueue:
+    """Azure Blob to an Azure function: Event Grid puts each event into a storage queue; the host fetches from there.
+
+    The host's behaviour follows its host.json: `maxDequeueCount` (5) tries, `visibilityTimeout` (0) between them,
+    `batchSize` (16) + `newBatchThreshold` (half of it) calls at the same time. After the last try a message is in the
+    poison queue.
+
+    Attributes:
+        queue: the queue's name, as the function's trigger has it.
+    """
+
+    bucket: str
+    host: Host
+    queue: str
+    timeout: float = 1800.0  # the default on Flex Consumption
+    lease: float = 600 * SCALE  # a message whose function was lost is visible again after ten minutes
+    poll: float = 60 * SCALE  # an idle host polls once a minute
+    pulled = True
+
+    @property
+    def name(self) -> str:
+        return f"az://{self.bucket} → {self.host.name}"
+
+    @property
+    def dead(self) -> str:
+        return f"{self.queue}-poison"
+
+    @property
+    def concurrency(self) -> int:
+        batch = int(self._settings.get("batchSize", 16))
+        return batch + int(self._settings.get("newBatchThreshold", batch // 2))
+
+    def request(self, notification: Notification, copy: int, attempt: int) -> Request:
+        message = queue_message(notification.body, copy, attempt)
+        if self._settings.get("messageEncoding", "base64") == "none":
+            message["MessageText"] = json.dumps(notification.body)
+        return Request(f"/queue/{self.queue}", {"Content-Type": "application/json"}, message, self.timeout)
+
+    def wait(self, attempt: int, age: float, failed: Failed) -> float | None:
+        if failed == "nobody":
+            return self.poll
+        if attempt >= int(self._settings.get("maxDequeueCount", 5)):
+            return None
+        return self.lease if failed == "lost" else _seconds(self._settings.get("visibilityTimeout", "0:0:0")) * SCALE
+
+    @cached_property
+    def _settings(self) -> dict[str, Any]:
+        path = self.host.folder / "host.json"
+        settings: dict[str, Any] = json.loads(path.read_text()) if path.exists() else {}
+        return dict(settings.get("extensions", {}).get("queues", {}))
+
+
+def _seconds(text: str) -> float:
+    hours, minutes, seconds = map(float, text.split(":"))
+    return hours * 3600 + minutes * 60 + seconds

@@ -1,0 +1,160 @@
+"""The functions of an emulated federation: packaged as for the clouds, each in a process of its own, and subscribed."""
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from zipfile import ZipFile
+
+import tomli_w
+
+from fedbucket.deployment.cloud.packaging import package
+from fedbucket.files import private_scratch
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.local.emulators.events.router import Router
+from fedbucket.local.emulators.events.subscriptions import PubSub, StorageQueue
+from fedbucket.local.emulators.hosts.functions import azure_function, gcp_function, until_end_of_input
+from fedbucket.local.emulators.hosts.process import Process
+from fedbucket.local.emulators.placement import Cloud, Placement
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
+
+_QUEUE = "objects"
+_TIMER = 5.0  # seconds between two firings; a real cloud uses minutes, because each sweep costs money
+_EVERY = "1"  # seconds between the polls of the client on its own hardware
+_ONE_THREAD = {"OMP_NUM_THREADS": "1"}  # as in a local run, so that torch adds its sums in the same order
+_PARENTS = 2  # instances of the parent's function in Google Cloud: they race, as they do there
+
+
+class Functions:
+    """All functions of a federation, started and subscribed.
+
+    Args:
+        environment: the variables that lead them to the storage emulators.
+        folder: where the packages are unpacked.
+        logs: a folder for their logs.
+        timer: seconds between two firings of each timer.
+
+    Attributes:
+        processes: those of the parent and of each client, once they run.
+    """
+
+    def __init__(
+        self,
+        placement: Placement,
+        environment: Mapping[str, str],
+        folder: Path,
+        logs: Path,
+        router: Router,
+        timer: float = _TIMER,
+    ) -> None:
+        self.processes: dict[str, list[Process]] = {}
+        self._placement = placement
+        self._environment = {**environment, **_ONE_THREAD}
+        self._folder = folder
+        self._logs = logs
+        self._router = router
+        self._timer = timer
+
+    @contextmanager
+    def running(self, published: FederationSettings) -> Iterator[None]:
+        """Run all functions within the context. The clients pin the `published` settings."""
+        with ExitStack() as running:
+            with ThreadPoolExecutor(os.cpu_count()) as starting:
+                for _ in starting.map(lambda start: start(running), self._parties(published)):
+                    pass
+            yield
+
+    def _parties(self, published: FederationSettings) -> Iterator[Callable[[ExitStack], None]]:
+        """Yield the function that starts each party."""
+        parent = {"FEDBUCKET_PARENT": format_toml(self._placement.parent_settings())}
+        yield partial(self._start, "parent", self._placement.parent, self._placement.parent_bucket, parent)
+        for client, place in self._placement.places.items():
+            own = self._placement.client_settings(client, published)
+            if place == "own hardware" or own.inbox is None:
+                yield partial(self._start_own, client, own)
+            else:
+                variables = {"FEDBUCKET_CLIENT": format_toml(own), **self._placement.secrets(client)}
+                yield partial(self._start, client, place, own.inbox, variables)
+
+    def _start(self, party: str, cloud: Cloud, bucket: str, variables: Mapping[str, str], running: ExitStack) -> None:
+        """Start a party's functions with its bucket and its timer as their triggers."""
+        source = self._unpack(cloud, party)
+        environment = {**self._environment, **variables, "HF_HOME": _find_model_cache()}
+        environment |= _lease_scratch(running)
+        log, instances = self._logs / f"{party}.log", _PARENTS if party == "parent" else 1
+        self.processes[party] = start_functions(
+            source, cloud, bucket, environment, log, self._router, self._timer, running, instances
+        )
+
+    def _unpack(self, cloud: Cloud, party: str) -> Path:
+        """Return the folder of a function: its package, unpacked."""
+        side = "parent" if party == "parent" else "client"
+        tables = self._placement.federation.settings.uses_sums
+        tasks = [] if side == "parent" or tables else [self._placement.task(party)]
+        zips = package(cloud, self._folder / "zips" / party, tasks, tables=tables)
+        with ZipFile(next(path for path in zips if path.stem.endswith(side))) as content:
+            content.extractall(self._folder / party)
+        return self._folder / party
+
+    def _start_own(self, client: str, settings: ClientSettings, running: ExitStack) -> None:
+        """Start a client on its own hardware: a process that polls for new models."""
+        folder = self._folder / client
+        folder.mkdir(parents=True)
+        (agreement,) = settings.agreement
+        if agreement.task not in BUILT_IN:
+            in_place = agreement.model_copy(update={"task": str(self._placement.task(client))})
+            settings = settings.model_copy(update={"agreement": (in_place,)})
+        (folder / "client.toml").write_text(format_toml(settings), encoding="utf-8")
+        program = ("fedbucket", "client", "run", str(folder / "client.toml"), "--every", _EVERY)
+        log = self._logs / f"{client}.log"
+        environment = {**self._environment, **self._placement.secrets(client), **_lease_scratch(running)}
+        process = Process(client, until_end_of_input(*program), environment, log=log)
+        self.processes[client] = [running.enter_context(process)]
+
+
+def start_functions(
+    source: Path,
+    cloud: Cloud,
+    bucket: str,
+    environment: Mapping[str, str],
+    log: Path,
+    router: Router,
+    period: float,
+    running: ExitStack,
+    instances: int = 1,
+) -> list[Process]:
+    """Start the functions of an unpacked package, triggered by `bucket` and by a timer every `period` seconds."""
+    name = bucket.partition("://")[2]
+    if cloud == "gcp":
+        host = running.enter_context(gcp_function(source, "on_object", environment, log, instances))
+        timer = running.enter_context(gcp_function(source, "on_timer", environment, log))
+        router.subscribe(PubSub(name, host))
+        router.timer(timer, "/", period)
+        return [host, timer]
+    settings = {"FEDBUCKET_QUEUE": _QUEUE, "FEDBUCKET_TIMER": "0 */5 * * * *"}
+    host = running.enter_context(azure_function(source, {**environment, **settings}, log))
+    router.subscribe(StorageQueue(name, host, _QUEUE))
+    router.timer(host, "/admin/functions/on_timer", period)
+    return [host]
+
+
+def _lease_scratch(running: ExitStack) -> dict[str, str]:
+    """Return the variables that keep a party's copies of its data, and gunicorn's socket, in one leased folder."""
+    folder = running.enter_context(private_scratch())
+    running.callback(delete_abandoned, scratch_root(folder))  # a killed client may have had its own `scratch`
+    return dict.fromkeys(("TMPDIR", "FEDBUCKET_SCRATCH", "XDG_RUNTIME_DIR"), str(folder))
+
+
+def _find_model_cache() -> str:
+    """Return the user's cache of pretrained models, which a function would otherwise download again."""
+    default = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "huggingface")
+    return os.environ.get("HF_HOME", str(default))
+
+
+def format_toml(settings: Document) -> str:
+    """Return settings as the text of their file."""
+    return tomli_w.dumps(settings.model_dump(mode="json", exclude_none=True))

@@ -1,0 +1,121 @@
+"""A child process that can be killed and restarted, and that never outlives this one."""
+
+import os
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from fedbucket.local.emulators.hosts.ports import wait_for
+
+
+class Process:
+    """One process, which runs within its context.
+
+    Args:
+        name: its name in error messages.
+        command: a program that ends when its standard input does.
+        environment: additional environment variables.
+        port: where it listens, each time that it is started; None for a process that serves nothing.
+        folder: its working directory; this process's if None.
+        log: the file to which its output is appended; None makes its standard output a pipe.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        port: int | None = None,
+        folder: Path | None = None,
+        log: Path | None = None,
+    ) -> None:
+        self.name = name
+        self._command = command
+        self._environment = environment
+        self._port = port
+        self._folder = folder
+        self._log = log
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.kill()
+
+    @property
+    def pid(self) -> int | None:
+        """The process's id, which is also its group's; None if it is not running."""
+        return self._process.pid if self._process is not None else None
+
+    @property
+    def ended(self) -> int | None:
+        """The exit status of a process that has ended by itself; None if it is running, or was killed here."""
+        return self._process.poll() if self._process is not None else None
+
+    def start(self) -> None:
+        """Start the process; return when it listens.
+
+        Raises:
+            RuntimeError: it is already running, or did not start. The message quotes the end of its log.
+        """
+        if self._process is not None:
+            raise RuntimeError(f"{self.name} runs: kill it before it is started again")
+        self._process = self._popen()
+        try:
+            if self._port is not None:
+                wait_for(self._process, self._port, self.name)
+        except KeyboardInterrupt:
+            self.kill()
+            raise
+        except RuntimeError as error:
+            self.kill()
+            last = self._log.read_text(errors="replace").splitlines()[-15:] if self._log else []
+            raise RuntimeError(
+                "\n".join([f"{error}; the end of {self._log}:", *last] if last else [str(error)])
+            ) from None
+
+    def kill(self) -> None:
+        """Kill the process and its children, if it is running."""
+        if self._process is None:
+            return
+        self.signal(signal.SIGKILL)
+        self._process.wait()
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        self._process = None
+
+    def restart(self, changes: Mapping[str, str] | None = None) -> None:
+        """Kill the process and start it again, on the same port, with `changes` to its variables from then on."""
+        self.kill()
+        self._environment = {**self._environment, **(changes or {})}
+        self.start()
+
+    def signal(self, number: signal.Signals) -> None:
+        """Send a signal to the process and its children, if it is running."""
+        if self._process is not None:
+            with suppress(ProcessLookupError):  # the whole group has already exited
+                os.killpg(self._process.pid, number)
+
+    def _popen(self) -> "subprocess.Popen[bytes]":
+        output = self._log.open("ab") if self._log is not None else None
+        try:
+            return subprocess.Popen(
+                self._command,
+                cwd=self._folder,
+                env={**os.environ, **self._environment},
+                stdin=subprocess.PIPE,
+                stdout=output if output is not None else subprocess.PIPE,
+                stderr=output,
+                start_new_session=True,  # a process group of its own, which Ctrl-C does not reach
+            )
+        finally:
+            if output is not None:
+                output.close()

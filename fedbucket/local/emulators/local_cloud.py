@@ -1,0 +1,143 @@
+"""`fedbucket emulate`: one federation in a local cloud that runs until it is stopped."""
+
+import json
+import shlex
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from fedbucket.aggregator import rounds
+from fedbucket.client.consent import agreed
+from fedbucket.local.emulators import results
+from fedbucket.local.emulators.events.router import Router
+from fedbucket.local.emulators.functions import Functions, format_toml
+from fedbucket.local.emulators.hosts.process import Process
+from fedbucket.local.emulators.narration import LogFollower, Narrator
+from fedbucket.local.emulators.placement import Cloud, Placement
+from fedbucket.local.emulators.preparation import prepare_run
+from fedbucket.local.emulators.run_folder import EmulatedRun
+from fedbucket.local.emulators.storage import list_variables, running_storage
+from fedbucket.local.pool import Pool
+from fedbucket.local.progress import Progress
+from fedbucket.local.results import read_ledgers, save_best_model, write_report, write_results
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.stores import ANY_SIZE, open_store
+from fedbucket.protocol.stores.urls import EMULATED_BUCKET
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.runs.folder import FederationFolder
+
+_POLL = 0.2  # seconds between two reads of the logs while nothing is created
+_STALL = 90.0  # seconds without progress after an error, in which a function has been retried many times
+
+
+class LocalCloud:
+    """A storage emulator, the parent's functions and, unless users' scripts train, the clients' functions.
+
+    Args:
+        say: called with each line for the user.
+
+    Attributes:
+        federation: with the settings as they are published here.
+        variables: the environment that leads an SDK to the emulator, while it runs.
+    """
+
+    def __init__(
+        self, folder: FederationFolder, cloud: Cloud, run: EmulatedRun, init: Path | None, say: Callable[[str], None]
+    ) -> None:
+        self._placement = Placement(folder, cloud, clouds=(cloud,), has_own_hardware=False, parent_name=EMULATED_BUCKET)
+        self.federation, self._model = prepare_run(self._placement, run, init, say)
+        self.variables: dict[str, str] = {}
+        self._run, self._say = run, say
+        self._events: SimpleQueue[ObjectCreated] = SimpleQueue()
+        self._processes: list[Process] = []
+        self._logs = LogFollower(run.logs)
+        self._started = 0.0
+
+    @property
+    def parent_bucket(self) -> str:
+        """The URL of the emulated parent bucket."""
+        return self._placement.parent_bucket
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Start all processes and open the first round. On exit, copy the buckets into the run's folder."""
+        placement, run, settings = self._placement, self._run, self.federation.settings
+        with ExitStack() as stack:
+            router = stack.enter_context(Router(dead_letters=run.dead_letters))
+            (emulator,) = stack.enter_context(running_storage(placement, run, router, self._events.put))
+            stack.callback(lambda: results.keep(placement, run) if emulator.ended is None else None)
+            self.variables = list_variables([emulator])
+            functions = Functions(placement, self.variables, run.path / "functions", run.logs, router)
+            stack.enter_context(functions.running(settings))
+            self._processes = [emulator, *(process for party in functions.processes.values() for process in party)]
+            self._write_user_files()
+            self._narrator = Narrator(open_store(self.parent_bucket), settings)
+            self._started = time.time()
+            rounds.start(open_store(self.parent_bucket), settings, self._model)
+            yield
+
+    def follow(self, stops_on_failure: bool = False) -> None:
+        """Report every event until the federation ends; after its end, until the process is interrupted.
+
+        Raises:
+            RunStopped: a process has died or, with `stops_on_failure`, an error has halted the federation.
+        """
+        finished, failed_at, event = str(keys.Finished(self.federation.settings.name)), None, None
+        while event is None or event.key != finished:
+            with suppress(Empty):
+                event = self._events.get(timeout=_POLL)
+                line = self._narrator.describe(event)
+                if line is not None:
+                    self._say(line)
+                if isinstance(keys.parse(event.key), keys.Model):
+                    failed_at = None
+            for is_error, line in self._logs.read_new():
+                self._say(line)
+                if is_error and failed_at is None:
+                    failed_at = time.monotonic()
+            if stops_on_failure and failed_at is not None and time.monotonic() - failed_at > _STALL:
+                raise RunStopped(f"the error above has halted the federation; the logs are in {self._run.logs}")
+            for process in self._processes:
+                if process.ended is not None:
+                    raise RunStopped(f"the process of {process.name} has died; the logs are in {self._run.logs}")
+
+    def save_results(self) -> dict[str, Any]:
+        """Write the finished run's folder, for `report` and `verify`, and return the content of its summary.json."""
+        run, federation = self._run, self.federation
+        results.keep(self._placement, run)
+        emulated = {"emulated": {"parent": self._placement.parent, "clients": self._placement.places}}
+        if not federation.settings.is_external:
+            with Pool(federation, run) as pool:
+                results.write_rounds(federation, run, pool, self._started)
+                return write_results(federation, run, pool, Progress(None, 0), emulated)
+        summary, lines = read_bucket(open_store(self.parent_bucket), federation.settings.name)  # the copy has no times
+        final = keys.Model(federation.settings.name, summary["rounds"])
+        run.model.write_bytes(run.parent.read(str(final), limit=ANY_SIZE))
+        summary |= save_best_model(run, federation.settings.name)
+        summary |= emulated | {"privacy": summary["privacy"] | read_ledgers(federation, run)}
+        run.rounds.write_text("".join(json.dumps(line) + "\n" for line in lines), encoding="utf-8")
+        run.summary.write_text(json.dumps(summary, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+        write_report(run)
+        return summary
+
+    def _write_user_files(self) -> None:
+        """Write the environment and, for users' scripts, each client's settings with a scratch ledger."""
+        run, settings = self._run, self.federation.settings
+        run.environment_file.touch(0o600)  # Azurite's key is in it
+        exports = [f"export {name}={shlex.quote(value)}\n" for name, value in self.variables.items()]
+        run.environment_file.write_text("".join(exports), encoding="utf-8")
+        if not settings.is_external:
+            return
+        run.client_files.mkdir()
+        for name, client in self.federation.clients.items():
+            agreement = agreed(client, settings.name)
+            pinned = {"parent": self.parent_bucket, "settings_sha256": settings.sha256}
+            if agreement.key is not None and not agreement.key.startswith("env:"):
+                pinned["key"] = str(self.federation.client_folder / agreement.key)
+            own = self._placement.isolate_client(name, agreement.model_copy(update=pinned), run.state(name).url)
+            (run.client_files / f"{name}.toml").write_text(format_toml(own), encoding="utf-8")

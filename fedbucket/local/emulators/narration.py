@@ -1,0 +1,117 @@
+"""One line for each event of an emulated federation, from its new objects and from the functions' logs."""
+
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+from fedbucket.local.emulators.results import parse_log_line
+from fedbucket.protocol import keys
+from fedbucket.protocol.endings import VOID_REASONS
+from fedbucket.protocol.public import final_reason, open_model, participants
+from fedbucket.protocol.records import Receipt, Summary
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.wording import some
+
+_REJECTION = ": rejected, "  # in the parent's log; the receipt has a line of its own
+
+
+class Narrator:
+    """Describes the objects of one federation, in the order of their creation."""
+
+    def __init__(self, parent: Store, settings: FederationSettings) -> None:
+        self._parent = parent
+        self._settings = settings
+        self._counts: Counter[tuple[str, int]] = Counter()
+        self._answers: set[keys.Answer] = set()
+        self._open_round = 0
+
+    def describe(self, event: ObjectCreated) -> str | None:
+        """Return the line for a new object; None if it needs none."""
+        key = keys.parse(event.key)
+        if getattr(key, "federation", None) != self._settings.name:
+            return None
+        if isinstance(key, keys.Model):
+            return self._describe_model(key)
+        if isinstance(key, keys.Ticket | keys.Answer | keys.Receipt | keys.UnmaskRequest | keys.Summary):
+            text = self._describe_step(key)
+            return text and f"{self._name_round(key.round)}: {text}"
+        return None
+
+    def _describe_model(self, key: keys.Model) -> str:
+        self._open_round = key.round
+        is_final = final_reason(open_model(self._parent, key.federation, key.round)) is not None
+        consequence = "it is the final model" if is_final else f"{self._name_round(key.round)} is open"
+        return f"model {key.round} written: {consequence}"
+
+    def _describe_step(self, key: keys.Key) -> str | None:
+        match key:
+            case keys.Ticket() if self._count("ticket", key.round) == 1:
+                return f"clients triggered: {some(participants(self._parent, self._settings, key.round), 6)}"
+            case keys.UnmaskRequest() if self._count("request", key.round) == 1:
+                return "clients asked to unmask the sum"
+            case keys.Answer():
+                return self._describe_ignored(key)
+            case keys.Receipt():
+                return self._describe_receipt(Receipt.from_bytes(self._parent.read(str(key)), str(key)))
+            case keys.Summary():
+                summary = Summary.from_bytes(self._parent.read(str(key)), str(key))
+                return _describe_summary(summary, self._settings.asked)
+        return None
+
+    def _describe_ignored(self, key: keys.Answer) -> str | None:
+        is_repeated = key in self._answers
+        self._answers.add(key)
+        if is_repeated and key.round <= self._open_round:
+            return f"warning: {key.client} overwrote its upload, which a real bucket refuses. The first verdict stands"
+        return f"upload of {key.client} ignored: the round has closed" if key.round < self._open_round else None
+
+    def _describe_receipt(self, receipt: Receipt) -> str:
+        if receipt.outcome == "withdrawn":
+            return f"{receipt.client} skips the round"
+        if receipt.outcome == "rejected":
+            return f"upload of {receipt.client} rejected, {receipt.code}: {receipt.detail}"
+        return f"upload of {receipt.client} recorded ({self._count('update', receipt.round)} of {self._settings.asked})"
+
+    def _count(self, kind: str, round_: int) -> int:
+        self._counts[kind, round_] += 1
+        return self._counts[kind, round_]
+
+    def _name_round(self, round_: int) -> str:
+        return f"round {round_ + 1}/{self._settings.total_rounds}"
+
+
+def _describe_summary(summary: Summary, asked: int) -> str:
+    if summary.averaged:
+        return f"averaged {len(summary.averaged)} of {asked} updates"
+    reason = "stopped" if summary.finished == "stopped" else summary.void_because or "quorum"
+    return f"void, so the weights stay unchanged: {VOID_REASONS[reason]}"
+
+
+class LogFollower:
+    """Reads the warnings and errors that the functions append to their logs."""
+
+    def __init__(self, logs: Path) -> None:
+        self._logs = logs
+        self._offsets: Counter[Path] = Counter()
+        self._seen: set[str] = set()
+
+    def read_new(self) -> Iterator[tuple[bool, str]]:
+        """Yield whether each new message is an error, and its line. A retry's identical message is left out."""
+        for path in sorted(self._logs.glob("*.log")):
+            with path.open("rb") as file:
+                file.seek(self._offsets[path])
+                complete, newline, _ = file.read().rpartition(b"\n")
+            self._offsets[path] += len(complete + newline)
+            for text in complete.decode(errors="replace").split("\n"):
+                yield from self._select(path.stem, text)
+
+    def _select(self, party: str, text: str) -> Iterator[tuple[bool, str]]:
+        for record in parse_log_line(text):
+            severity, message = record.get("severity"), str(record.get("message"))
+            is_ours = str(record.get("logger")).startswith("fedbucket")
+            line = f"{str(severity).lower()} from {party}: {message}"
+            if is_ours and severity in {"WARNING", "ERROR"} and _REJECTION not in message and line not in self._seen:
+                self._seen.add(line)
+                yield severity == "ERROR", line

@@ -1,0 +1,58 @@
+"""The checks of a local run, before any emulator starts."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from fedbucket.extras import require_extra
+from fedbucket.local.emulators.placement import Placement
+from fedbucket.local.federation import create_ledgers
+from fedbucket.local.pool import Pool
+from fedbucket.local.preflight import check_clients, refuse_differing_copies
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.stores.urls import in_bucket
+from fedbucket.reports.content.study_notices import list_launch_notices
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder
+from fedbucket.studies.propose.start import check_noise, describe_learned_columns, describe_noise_level
+
+
+def prepare_run(
+    placement: Placement, run: RunFolder, init: Path | None, note: Callable[[str], None]
+) -> tuple[FederationFolder, bytes]:
+    """Open scratch ledgers and check every client; return the federation as it is published, and global model 0.
+
+    Args:
+        note: called with what the user should know before the run.
+
+    Raises:
+        SettingsError: a client's files are in a real bucket.
+        RunStopped: a client's task or data fail their check.
+    """
+    federation = replace(placement.federation, settings=placement.settings())
+    settings, kind = federation.settings, federation.kind
+    require_extra(kind.run_extra)
+    create_ledgers(federation.clients, run.state)
+    if settings.is_external:
+        model = kind.initial_model(init or kind.find_init(federation.path))
+    else:
+        _refuse_real_buckets(federation)
+        refuse_differing_copies({client: federation.task_path(client) for client in settings.roster})
+        with Pool(federation, run) as pool:
+            check_clients(pool, settings.roster)
+            if federation.local.test is not None:
+                pool.call("check_test_set")
+            model = pool.call("first_model", init.resolve() if init else None)
+    for text in filter(None, [describe_learned_columns(settings), describe_noise_level(settings, model)]):
+        note(text)
+    for notice in (*check_noise(settings, model), *list_launch_notices(settings, with_terms=settings.is_external)):
+        note(notice.line)
+    return federation, model
+
+
+def _refuse_real_buckets(federation: FederationFolder) -> None:
+    sources = {"local.toml": [federation.local.test]}
+    sources |= {f"{name}.toml": [client.data, client.encoder] for name, client in federation.clients.items()}
+    for file, values in sources.items():
+        for source in filter(None, values):
+            if in_bucket(source) and not source.startswith("file:"):
+                raise SettingsError(file, [f"{source}: the emulators reach no real bucket: name a local copy"])

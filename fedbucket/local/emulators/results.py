@@ -1,0 +1,98 @@
+"""Save an emulated run: a copy of its buckets, and the steps that the functions have logged."""
+
+import json
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from fedbucket.local.emulators.placement import Placement
+from fedbucket.local.executor import Executor, value_of
+from fedbucket.protocol import keys
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.records import Finished
+from fedbucket.protocol.stores import Store, open_store
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder
+from fedbucket.reports.runs.journal import Journal
+
+_BUFFER = 8 * 2**20  # bytes
+
+
+def keep(placement: Placement, run: RunFolder) -> None:
+    """Copy the buckets into the layout of a local run, which every command can read."""
+    copy_objects(open_store(placement.parent_bucket), run.parent)
+    for client in placement.places:
+        copy_objects(open_store(placement.state(client)), run.state(client))
+        if (inbox := placement.inbox(client)) is not None:
+            copy_objects(open_store(inbox), run.inbox(client))
+
+
+def write_rounds(federation: FederationFolder, run: RunFolder, pool: Executor, began: float) -> None:
+    """Write rounds.jsonl, from the buckets that were kept and from the functions' log.
+
+    Args:
+        began: the start of the run, in seconds since 1970.
+    """
+    settings = federation.settings
+    journal = Journal(run.rounds, run.parent, settings, began)
+    for line in read_log(run.path / "logs"):
+        if line.get("outcome") == "done" and "round" in line:
+            ended = datetime.fromisoformat(line["time"]).timestamp()
+            journal.span(line["round"], line["step"], line.get("client"), ended - line["seconds"], ended)
+    made = range(newest_model(run.parent, settings.name) or 0)
+    tested = [pool.submit("evaluate", round_ + 1) for round_ in made] if federation.local.test is not None else []
+    for round_ in made:
+        journal.close(round_, value_of(tested[round_]) if tested else {})
+
+
+def seconds_to_model(created: Mapping[str, float], federation: str) -> list[float]:
+    """Return for each round the seconds from its last update to the model made of it.
+
+    Args:
+        created: the creation time of each key of the parent bucket, in seconds on any clock.
+    """
+    last: dict[int, float] = {}
+    for name, when in created.items():
+        if isinstance(key := keys.parse(name), keys.Answer):
+            last[key.round] = max(when, last.get(key.round, when))
+    models = {round_: created.get(str(keys.Model(federation, round_ + 1))) for round_ in sorted(last)}
+    return [round(made - last[round_], 3) for round_, made in models.items() if made is not None]
+
+
+def final_model(run: RunFolder) -> str:
+    """Return the SHA-256 of a finished run's last model."""
+    (name,) = run.parent.folders()
+    key = str(keys.Finished(name))
+    return Finished.from_bytes(run.parent.read(key), key).sha256
+
+
+def read_log(logs: Path) -> Iterator[dict[str, Any]]:
+    """Yield the JSON records in a folder's logs, except one that a killed function left incomplete."""
+    for path in sorted(logs.glob("*.log")):
+        for text in path.read_text(encoding="utf-8", errors="replace").splitlines():
+            yield from parse_log_line(text)
+
+
+def parse_log_line(text: str) -> Iterator[dict[str, Any]]:
+    """Yield the JSON records in one line. Processes that share a log can write several into the same line."""
+    while text.startswith("{"):
+        try:
+            found, end = json.JSONDecoder().raw_decode(text)
+        except json.JSONDecodeError:
+            return
+        yield found
+        text = text[end:]
+
+
+def copy_objects(source: Store, target: Store) -> None:
+    """Copy the objects that `target` lacks, except misnamed uploads, whose names may not suit a folder."""
+    present = {info.key for info in target.list("")}
+    buffer = memoryview(bytearray(_BUFFER))
+    for info in source.list(""):
+        if info.key in present or keys.is_unknown_upload(info.key):
+            continue
+        with target.writer(info.key, info.size) as out:
+            for offset in range(0, info.size, _BUFFER):
+                part = buffer[: min(_BUFFER, info.size - offset)]
+                source.read_into(info.key, offset, part, info.version)
+                out.write(part)

@@ -1,0 +1,122 @@
+"""`fedbucket run --emulators`: a federation across the emulated clouds, compared with the same in one process."""
+
+import time
+from pathlib import Path
+from typing import Any, TextIO
+
+from fedbucket.aggregator import rounds
+from fedbucket.local.delivery import Chaos, Queue
+from fedbucket.local.emulators import results
+from fedbucket.local.emulators.azure_tools import list_missing_tools, require_azure_tools
+from fedbucket.local.emulators.events.router import Router
+from fedbucket.local.emulators.functions import Functions
+from fedbucket.local.emulators.placement import Cloud, Placement
+from fedbucket.local.emulators.preparation import prepare_run
+from fedbucket.local.emulators.run_folder import EmulatedRun, claim_folder
+from fedbucket.local.emulators.storage import in_environment, list_variables, running_storage
+from fedbucket.local.emulators.watch import Watch
+from fedbucket.local.federation import LocalFederation
+from fedbucket.local.pool import Pool
+from fedbucket.local.progress import Progress
+from fedbucket.local.results import write_results
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.public import participants
+from fedbucket.protocol.stores import open_store
+from fedbucket.reports.runs.folder import FederationFolder, RunFolder, read_folder
+from fedbucket.reports.runs.journal import read_rounds
+from fedbucket.reports.runs.lock import lock_run
+
+__all__ = ["in_environment", "run_emulated"]
+
+_TIMEOUT = 300.0  # seconds without any new object in the parent bucket, after which something must be wrong
+
+
+def run_emulated(
+    federation: Path,
+    parent: Cloud,
+    out: Path | None = None,
+    init: Path | None = None,
+    chaos: int | None = None,
+    show: TextIO | None = None,
+) -> tuple[RunFolder, dict[str, Any]]:
+    """Run a federation across emulated clouds, and the same once more in this process, to compare.
+
+    Args:
+        federation: the path of federation.toml.
+        parent: the cloud of the parent bucket and its functions.
+        out: the run's folder, from which an earlier emulated run is removed; runs/NAME if None.
+        init: a weight file to start from, instead of the task's initial weights.
+        chaos: the seed for delaying, repeating and reordering events; None delivers each once.
+        show: where progress goes.
+
+    Returns:
+        The run's folder and the content of its summary.json.
+
+    Raises:
+        SettingsError: the settings are invalid.
+        RunStopped: the run makes no progress, or its folder holds something else.
+    """
+    folder = read_folder(federation)
+    if folder.settings.is_external:
+        folder.kind.load_task()  # raises, and names the commands that run such a federation
+    progress = Progress(show, folder.settings.total_rounds)
+    placement = _choose_placement(folder, parent, progress)
+    run = EmulatedRun((out or Path("runs") / folder.settings.name).resolve())
+    with claim_folder(run, keep_earlier=False):
+        published, model = prepare_run(placement, run, init, progress.note)
+        started = time.time()
+        watch = Watch(
+            placement.parent_bucket.partition("://")[2],
+            progress,
+            lambda round_: participants(open_store(placement.parent_bucket), published.settings, round_),
+        )
+        _run_to_end(placement, run, model, watch, chaos)
+        progress.end()
+        more = {
+            "emulated": {"parent": parent, "clients": placement.places},
+            "last_upload_to_model_seconds": results.seconds_to_model(watch.created, folder.settings.name),
+            **_compare_with_local(folder, run, model, progress),
+        }
+        with Pool(published, run) as pool:
+            results.write_rounds(published, run, pool, started)
+            return run, write_results(published, run, pool, progress, more)
+
+
+def _choose_placement(folder: FederationFolder, parent: Cloud, progress: Progress) -> Placement:
+    if parent == "azure":
+        require_azure_tools()
+    if not list_missing_tools():
+        return Placement(folder, parent)
+    progress.note("no client runs in Azure, whose tools are not installed: `--emulators azure` names them")
+    return Placement(folder, parent, clouds=("gcp",))
+
+
+def _run_to_end(placement: Placement, run: EmulatedRun, model: bytes, watch: Watch, chaos: int | None) -> None:
+    """Run the storage, the functions and the router until the federation ends, and copy the buckets."""
+    settings = placement.settings()
+    with (
+        Router(None if chaos is None else Chaos(chaos), dead_letters=run.dead_letters) as router,
+        running_storage(placement, run, router, watch.saw) as emulators,
+    ):
+        functions = Functions(placement, list_variables(emulators), run.path / "functions", run.logs, router)
+        with functions.running(settings):
+            rounds.start(open_store(placement.parent_bucket), settings, model)
+            if not watch.wait_for(str(keys.Finished(settings.name)), _TIMEOUT):
+                raise RunStopped(f"nothing was created for {_TIMEOUT:.0f} s; the functions' logs are in {run.logs}")
+        results.keep(placement, run)
+
+
+def _compare_with_local(folder: FederationFolder, run: RunFolder, model: bytes, progress: Progress) -> dict[str, Any]:
+    """Run the federation in this process, and return whether the model is the same, and its accuracy."""
+    embedded = RunFolder(run.path / "embedded")
+    embedded.path.mkdir()
+    progress.note("the same in one process, to compare")
+    with lock_run(embedded), Pool(folder, embedded) as pool:
+        LocalFederation(folder, embedded, pool, Queue(None), Progress(None, 0)).run(model)
+    lines = read_rounds(embedded.rounds)
+    same = results.final_model(run) == results.final_model(embedded)
+    return {
+        "same_model_as_embedded": same if folder.settings.guarantee is None else None,  # the noise differs
+        "embedded_accuracy": lines[-1]["accuracy"] if lines else None,
+    }

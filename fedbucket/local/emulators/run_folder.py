@@ -1,0 +1,74 @@
+"""The folder of an emulated run. The emulators keep their buckets in memory, so such a run cannot resume."""
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.lock import lock_run
+
+_MARK = ".emulated"
+_PARTS = ("buckets", "private", "functions", "embedded")
+
+
+@dataclass(frozen=True)
+class EmulatedRun(RunFolder):
+    """A run whose clients were deployed as in a cloud."""
+
+    @property
+    def logs(self) -> Path:
+        """The folder with each party's log."""
+        return self.path / "logs"
+
+    @property
+    def client_files(self) -> Path:
+        """The folder with the settings for the users' own scripts."""
+        return self.path / "clients"
+
+    @property
+    def environment_file(self) -> Path:
+        """The shell script that points the SDKs at the emulator."""
+        return self.path / "environment.sh"
+
+    @property
+    def dead_letters(self) -> Path:
+        """The events that no function could handle."""
+        return self.path / "dead-letters.jsonl"
+
+    def trial_holdout_key(self, client: str, settings: FederationSettings) -> None:
+        """A deployed client derives the key from its ledger. Any other would score models on its training rows."""
+
+
+@contextmanager
+def claim_folder(run: EmulatedRun, keep_earlier: bool) -> Iterator[Path | None]:
+    """Lock the folder and clear it of an earlier emulated run; yield where that was moved, if it was kept.
+
+    Raises:
+        RunStopped: the folder is in use, or holds files with a run's names that no emulated run has written.
+    """
+    own = [run.logs, run.client_files, run.environment_file, run.dead_letters, run.rounds, *run.results]
+    existing = [path for path in (*(run.path / name for name in _PARTS), *own) if path.exists()]
+    if existing and not (run.path / _MARK).exists():
+        raise RunStopped(f"{existing[0]} is not from an emulated run: choose another folder with --out")
+    run.path.mkdir(parents=True, exist_ok=True)
+    with lock_run(run):
+        earlier = _move_aside(run, existing)
+        if not keep_earlier or not (earlier / "buckets").exists():
+            shutil.rmtree(earlier)
+        (run.path / _MARK).touch()
+        run.logs.mkdir()
+        yield earlier if earlier.exists() else None
+
+
+def _move_aside(run: EmulatedRun, paths: list[Path]) -> Path:
+    folders = (run.path / f"earlier-{number}" for number in count(1))
+    target = next(folder for folder in folders if not folder.exists())
+    target.mkdir()
+    for path in paths:
+        path.rename(target / path.name)
+    return target

@@ -1,0 +1,83 @@
+"""Start the storage emulators that a placement needs, and fill their buckets."""
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from typing import Any
+from urllib.request import getproxies
+
+from fedbucket.local.emulators.events.router import Router
+from fedbucket.local.emulators.placement import Placement
+from fedbucket.local.emulators.results import copy_objects
+from fedbucket.local.emulators.stores.buckets import make_bucket
+from fedbucket.local.emulators.stores.processes import Emulator, azure_emulator, gcs_emulator, s3_emulator
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.triggers.events import ObjectCreated, from_event_grid
+from fedbucket.reports.runs.folder import RunFolder
+
+
+@contextmanager
+def running_storage(
+    placement: Placement, run: RunFolder, router: Router, on_created: Callable[[ObjectCreated], None]
+) -> Iterator[list[Emulator]]:
+    """Run the emulators with all buckets, and point this process and its children at them.
+
+    Args:
+        run: holds the clients' new ledgers, which are copied into their buckets, as are their data.
+        on_created: called from an emulator's thread with each new object, as is the router.
+    """
+
+    def in_gcs(resource: Mapping[str, Any]) -> None:
+        router.gcs_object(resource)
+        on_created(ObjectCreated(resource["bucket"], resource["name"], ""))
+
+    def in_azure(event: Mapping[str, Any]) -> None:
+        router.blob(event)
+        for created in from_event_grid(event):
+            on_created(created)
+
+    factories = {
+        "gcp": lambda: gcs_emulator(in_gcs),
+        "azure": lambda: azure_emulator(in_azure),
+        "own hardware": s3_emulator,
+    }
+    with ExitStack() as stack:
+        needed = sorted({placement.parent, *placement.places.values()})
+        emulators = [stack.enter_context(factories[place]()) for place in needed]
+        stack.enter_context(in_environment(list_variables(emulators)))
+        _fill_buckets(placement, run)
+        yield emulators
+
+
+def list_variables(emulators: list[Emulator]) -> dict[str, str]:
+    """Return the environment variables that lead the SDKs to the emulators, and past any proxy."""
+    variables = {name: value for emulator in emulators for name, value in emulator.environment.items()}
+    proxies = getproxies()
+    exempt = [host for host in proxies.get("no", "").split(",") if host]
+    if proxies.keys() & {"http", "all"} and {"127.0.0.1", "*"}.isdisjoint(exempt):
+        variables["no_proxy"] = ",".join([*exempt, "127.0.0.1"])
+    return variables
+
+
+@contextmanager
+def in_environment(variables: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables within the context: the SDKs read their endpoints from them."""
+    before = {name: os.environ.get(name) for name in variables}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            os.environ.pop(name)
+            if value is not None:
+                os.environ[name] = value
+
+
+def _fill_buckets(placement: Placement, run: RunFolder) -> None:
+    for url in placement.buckets():
+        make_bucket(url)
+    for client in placement.places:
+        data = open_store(placement.data(client))
+        for key, path in placement.data_objects(client):
+            data.create(key, path.read_bytes())
+        copy_objects(run.state(client), open_store(placement.state(client)))

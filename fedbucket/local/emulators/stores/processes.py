@@ -1,0 +1,162 @@
+"""The emulators of storage, each as a process."""
+
+import base64
+import json
+import logging
+import os
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from io import TextIOWrapper
+from pathlib import Path
+from threading import Thread
+from typing import IO, Any
+
+from fedbucket.local.emulators.azure_tools import find_azurite, format_azurite_command
+from fedbucket.local.emulators.events.notifications import blob_created
+from fedbucket.local.emulators.hosts.ports import free_port
+from fedbucket.local.emulators.hosts.process import Process
+
+ACCOUNT = "emulator"  # the storage account that Azurite emulates
+TELLING_AZURITE = Path(__file__).with_name("azurite.js")
+
+Created = Callable[[Mapping[str, Any]], None]
+"""Called with each new object, from a separate thread."""
+
+
+class Emulator(Process):
+    """A cloud's storage on one port.
+
+    Args:
+        tell: called with each JSON line that it prints, one per new object.
+
+    Attributes:
+        environment: the variables by which the SDKs find it.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        command: Sequence[str],
+        port: int,
+        environment: Mapping[str, str],
+        tell: Callable[[str], None],
+        more: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__(f"the emulator for {name}", command, more or {}, port)
+        self.environment = environment
+        self._notify = tell
+
+    def start(self) -> None:
+        super().start()
+        assert self._process is not None
+        _follow_output(self._process.stdout, self._notify)
+
+
+def s3_emulator() -> Emulator:
+    """Return moto's server, one request at a time. It keeps nothing when it is killed."""
+    port = free_port()
+    names = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+    found = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}", "AWS_DEFAULT_REGION": "us-east-1"}
+    return Emulator(
+        "s3", _build_command("s3", port), port, {**found, **dict.fromkeys(names, "emulator")}, lambda line: None
+    )
+
+
+def gcs_emulator(created: Created | None = None, folder: Path | None = None) -> Emulator:
+    """Return gcp-storage-emulator with the preconditions and generations of Cloud Storage.
+
+    Args:
+        created: gets the resource of each object that was created or overwritten.
+        folder: where objects are kept while it does not run; None keeps them in memory.
+    """
+    port = free_port()
+
+    def tell(line: str) -> None:
+        if created is not None:
+            created(json.loads(line))
+
+    return Emulator(
+        "gcs", _build_command("gcs", port, folder), port, {"STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}"}, tell
+    )
+
+
+def azure_emulator(created: Created | None = None, folder: Path | None = None) -> Emulator:
+    """Return Azurite's blob service; raises FileNotFoundError if it is not installed.
+
+    Args:
+        created: gets the Event Grid event of each blob that was created or overwritten.
+        folder: where blobs are kept while it does not run; None keeps them in memory.
+    """
+    if (azurite := find_azurite()) is None:
+        raise FileNotFoundError(f"Azurite is not installed: {format_azurite_command()}")
+    port, key = free_port(), base64.b64encode(os.urandom(32)).decode()
+
+    def tell(line: str) -> None:
+        if created is not None:
+            created(blob_created(json.loads(line)))
+
+    # Both flags are required: the SDK speaks a newer version of the protocol, and telemetry wants the network.
+    flags = ("--disableTelemetry", "--skipApiVersionCheck")
+    kept = ("--inMemoryPersistence",) if folder is None else ("--location", str(folder.resolve()))
+    command = [
+        "node",
+        str(TELLING_AZURITE),
+        str(azurite),
+        "--blobHost",
+        "127.0.0.1",
+        "--blobPort",
+        str(port),
+        *flags,
+        *kept,
+    ]
+    endpoint = f"http://127.0.0.1:{port}/{ACCOUNT}"
+    text = f"DefaultEndpointsProtocol=http;AccountName={ACCOUNT};AccountKey={key};BlobEndpoint={endpoint};"
+    found = {"AZURE_STORAGE_CONNECTION_STRING": text}
+    return Emulator("azure", command, port, found, tell, {"AZURITE_ACCOUNTS": f"{ACCOUNT}:{key}"})
+
+
+@contextmanager
+def s3() -> Iterator[Mapping[str, str]]:
+    """Run S3 in memory, and yield its environment variables."""
+    with s3_emulator() as running:
+        yield running.environment
+
+
+@contextmanager
+def gcs(created: Created | None = None) -> Iterator[Mapping[str, str]]:
+    """Run Cloud Storage in memory, and yield its environment variables; `created` as for `gcs_emulator`."""
+    with gcs_emulator(created) as running:
+        yield running.environment
+
+
+@contextmanager
+def azure(created: Created | None = None) -> Iterator[Mapping[str, str]]:
+    """Run Azure's blob service in memory, and yield its environment variables; see `azure_emulator`."""
+    with azure_emulator(created) as running:
+        yield running.environment
+
+
+def _build_command(name: str, port: int, folder: Path | None = None) -> Sequence[str]:
+    kept = [] if folder is None else [str(folder.resolve())]
+    return [sys.executable, "-P", "-m", f"fedbucket.local.emulators.stores.{name}", str(port), *kept]
+
+
+def _follow_output(output: IO[bytes] | None, tell: Callable[[str], None]) -> None:
+    """Read a process's output in a thread, because a full pipe would block the emulator."""
+
+    def read(lines: IO[bytes]) -> None:
+        with TextIOWrapper(lines) as texts:
+            for line in texts:
+                _notify(line, tell)
+
+    Thread(target=read, args=[output], daemon=True).start()
+
+
+def _notify(line: str, tell: Callable[[str], None]) -> None:
+    if not line.startswith("{"):  # Azurite's greeting
+        return
+    try:
+        tell(line)
+    except Exception:
+        logging.exception("the event of a new object was lost: %s", line)

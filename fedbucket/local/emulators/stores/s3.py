@@ -1,0 +1,58 @@
+"""moto's S3, one request at a time: `python -m fedbucket.local.emulators.stores.s3 PORT`.
+
+moto checks whether a key exists and then writes it, without a lock, so two conditional writes can both succeed. This
+adds the lock. A request's body is read first, so that a slow sender blocks no other.
+"""
+
+import logging
+import sys
+from collections.abc import Callable, Iterable
+from io import BytesIO
+from threading import Lock
+from typing import Any
+
+from moto.moto_server.werkzeug_app import DomainDispatcherApplication, create_backend_app
+from werkzeug.serving import make_server
+
+from fedbucket.local.emulators.hosts.serving import serve
+from fedbucket.loopback import FOREIGN_REQUEST, is_local_request
+
+_Application = Callable[[dict[str, Any], Any], Iterable[bytes]]
+
+
+def one_at_a_time(application: _Application) -> _Application:
+    """Return the application behind a lock."""
+    lock = Lock()
+
+    def locked(environment: dict[str, Any], start_response: Any) -> Iterable[bytes]:
+        length = int(environment.get("CONTENT_LENGTH") or 0)
+        body = environment["wsgi.input"].read(length)
+        if len(body) < length:
+            raise ConnectionError("the sender has disconnected, so its upload is discarded")
+        environment["wsgi.input"] = BytesIO(body)
+        with lock:
+            return [b"".join(application(environment, start_response))]
+
+    return locked
+
+
+def refuse_other_sites(application: _Application) -> _Application:
+    """Return the application behind a check of each request's Host and Origin."""
+
+    def checked(environment: dict[str, Any], start_response: Any) -> Iterable[bytes]:
+        if is_local_request(environment.get("HTTP_HOST", ""), environment.get("HTTP_ORIGIN")):
+            return application(environment, start_response)
+        start_response("403 Forbidden", [("Content-Type", "text/plain")])
+        return [FOREIGN_REQUEST.encode()]
+
+    return checked
+
+
+def main() -> None:
+    logging.getLogger("werkzeug").setLevel(logging.CRITICAL)
+    application = one_at_a_time(DomainDispatcherApplication(create_backend_app))
+    serve(make_server("127.0.0.1", int(sys.argv[1]), refuse_other_sites(application), threaded=True))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,33 @@
+"""How far a study can run if some of its clients have approved only its first rounds. All parties compute this."""
+
+from collections.abc import Iterable
+
+from fedbucket.protocol.kinds import find_kind
+from fedbucket.protocol.settings import FederationSettings
+
+
+def count_rounds_with_quorum(settings: FederationSettings, limits: Iterable[int | None]) -> int:
+    """Return how many rounds, from the first, a quorum has approved.
+
+    Args:
+        limits: for each client that takes part, its number of approved rounds; None for all rounds.
+    """
+    total, quorum = settings.total_rounds, settings.round.quorum
+    longest_first = sorted((min(limit or total, total) for limit in limits), reverse=True)
+    return longest_first[quorum - 1] if len(longest_first) >= quorum else 0
+
+
+def count_rounds_for_model(settings: FederationSettings) -> int:
+    """Return the fewest rounds that give a model.
+
+    A plan of sums spreads ε over its rounds on training rows, and needs them all. Averaged weights are a model after
+    any round.
+    """
+    training = [number for number, planned in enumerate(find_kind(settings).plan) if not planned.held_out]
+    return max(training, default=0) + 1
+
+
+def can_give_model(settings: FederationSettings, limits: Iterable[int | None]) -> bool:
+    """Return whether a quorum has approved enough rounds for a model; `limits` as for `count_rounds_with_quorum`."""
+    rounds = count_rounds_with_quorum(settings, limits)
+    return rounds == settings.total_rounds or rounds >= count_rounds_for_model(settings)

@@ -1,0 +1,131 @@
+"""Heartbeats: the signs of life that a consortium's members and its parent leave in the parent bucket.
+
+A heartbeat holds a version and nothing else. All ages are measured by the store's clock. A sender's own clock only
+names the day in the key, so that nobody lists more than two days' heartbeats of a party that is running.
+"""
+
+import logging
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass
+
+from fedbucket._version import __version__
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import (
+    AlreadyExists,
+    InvalidDocument,
+    NotFound,
+    ObjectTooLarge,
+    Refused,
+    StoreError,
+    StoreUnavailable,
+)
+from fedbucket.protocol.stores import ObjectInfo, Store
+from fedbucket.protocol.versions import Extensible, Version
+
+log = logging.getLogger(__name__)
+
+INTERVAL = 3600  # the fewest seconds between two heartbeats of a party
+DAY = 86400  # seconds without a heartbeat after which a party is silent
+_PAUSE_AFTER_OUTAGE = 300  # seconds
+_LIMIT = 4096  # bytes
+
+
+class Heartbeat(Extensible):
+    """`_heartbeats/DAY.N.unmask.json`: a party has started a sweep or a poll, with this version of fedbucket."""
+
+    version: Version
+
+
+@dataclass(frozen=True)
+class Presence:
+    """What a party's newest heartbeat shows.
+
+    Attributes:
+        last_seen: its age in seconds; None if the party has never sent one.
+        version: None if it has never sent one, or if that is damaged.
+    """
+
+    last_seen: float | None = None
+    version: str | None = None
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the party has sent heartbeats, and none for a day."""
+        return self.last_seen is not None and self.last_seen >= DAY
+
+
+class HeartbeatSender:
+    """Sends one party's heartbeats. It remembers when the next one is due, so that most calls make no request."""
+
+    def __init__(self) -> None:
+        self._last_sent: dict[str, float] = {}
+
+    def send(self, store: Store, consortium: str, client: str | None, now: float) -> None:
+        """Leave a heartbeat, unless there is one of the last hour. A store's failure is only logged.
+
+        Args:
+            client: the member's id; None for the parent.
+            now: seconds since 1970.
+        """
+        if consortium in self._last_sent and 0 <= now - self._last_sent[consortium] < INTERVAL:
+            return
+        try:
+            self._last_sent[consortium] = now - _send_if_due(store, keys.heartbeats(consortium, client), now)
+        except (StoreError, OSError) as error:  # as before a member's admission; the sweep reports the cause
+            if isinstance(error, StoreUnavailable):  # its retries take a minute, which the sweep needs itself
+                self._last_sent[consortium] = now - INTERVAL + _PAUSE_AFTER_OUTAGE
+            log.debug("%s: could not leave a heartbeat: %s", consortium, error)
+
+
+def read_presence(store: Store, consortium: str, client: str | None, now: float) -> Presence:
+    """Return when a member, or the parent, was last seen and with which version. Arguments as for `send`."""
+    prefix = keys.heartbeats(consortium, client)
+    newest = _find_newest(_list_recent(store, prefix, now) or list(store.list(prefix)))
+    if newest is None:
+        return Presence()
+    try:
+        return Presence(newest.age, Heartbeat.from_bytes(store.read(newest.key, limit=_LIMIT), newest.key).version)
+    except (InvalidDocument, NotFound, ObjectTooLarge, Refused):
+        return Presence(newest.age)
+
+
+def list_old_heartbeats(store: Store, consortium: str) -> list[ObjectInfo]:
+    """Return all heartbeats but each party's newest, without which a silent party would look like one of 0.2.0."""
+    by_party: defaultdict[str, list[ObjectInfo]] = defaultdict(list)
+    for info in (*store.list(keys.heartbeats(consortium, None)), *store.list(f"{consortium}/updates/")):
+        if keys.is_heartbeat(info.key):
+            by_party[info.key.rpartition("/")[0]].append(info)
+    return [info for listed in by_party.values() for info in sorted(listed, key=_by_creation)[:-1]]
+
+
+def _send_if_due(store: Store, prefix: str, now: float) -> float:
+    """Return the age of the newest heartbeat, after creating one if it is due."""
+    recent = _list_recent(store, prefix, now)
+    newest = _find_newest(recent)
+    if newest is not None and newest.is_younger_than(INTERVAL):
+        return newest.age
+    day = int(now // DAY)
+    last_taken = max((info.key for info in recent), default="")
+    numbered = (keys.heartbeat(prefix, day, number) for number in range(keys.MAX_NUMBER))
+    key = next((key for key in numbered if key > last_taken), None)
+    if key is not None:
+        with suppress(AlreadyExists):  # another instance was first
+            store.create(key, Heartbeat(version=__version__).to_bytes())
+    return 0.0
+
+
+def _list_recent(store: Store, prefix: str, now: float) -> list[ObjectInfo]:
+    """Return today's heartbeats or, if there are none, yesterday's."""
+    day = int(now // DAY)
+    return list(store.list(keys.heartbeats_of_day(prefix, day))) or list(
+        store.list(keys.heartbeats_of_day(prefix, day - 1))
+    )
+
+
+def _find_newest(heartbeats: list[ObjectInfo]) -> ObjectInfo | None:
+    return max(heartbeats, key=_by_creation, default=None)
+
+
+def _by_creation(info: ObjectInfo) -> tuple[float, str]:
+    return info.created, info.key

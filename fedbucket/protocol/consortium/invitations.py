@@ -1,0 +1,106 @@
+"""The two files that people exchange to form a consortium: the parent's invitation and a member's card."""
+
+import json
+from pathlib import Path
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import Field, JsonValue
+
+from fedbucket.protocol.consortium.records import MemberEntry, Signature
+from fedbucket.protocol.documents import Document, Message, sha256
+from fedbucket.protocol.errors import InvalidDocument
+from fedbucket.protocol.settings import Guarantee, Privacy, Table
+from fedbucket.protocol.settings.fields import ConsortiumName, Sha256, StoreUrl
+
+Endpoint = Annotated[str, Field(pattern=r"^https?://[A-Za-z0-9._~:/\[\]-]+$")]  # no user, password or query
+Region = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")]
+
+_LARGEST_FILE = 2**24  # bytes; a schema of a thousand columns has less than 2**20
+
+
+class Invitation(Message):
+    """What `fedbucket invite` writes. It holds no secret, and commits nobody to a study.
+
+    Attributes:
+        id: the consortium's random id, as in its member lists.
+        endpoint, region: of an S3-compatible store.
+        table, privacy: drafts, against which a client checks its data and chooses the unit of its budget.
+        cloud: the parent's Terraform card.
+        checksum: the SHA-256 of all other fields. It detects damage, not forgery.
+    """
+
+    format: Literal["fedbucket/1 invitation"] = "fedbucket/1 invitation"
+    consortium: ConsortiumName
+    id: Sha256
+    parent: StoreUrl
+    endpoint: Endpoint | None = None
+    region: Region | None = None
+    table: Table | None = None
+    privacy: Privacy | None = None
+    cloud: dict[str, JsonValue] | None = None
+    checksum: Sha256 = "0" * 64
+
+    @property
+    def guarantee(self) -> Guarantee | None:
+        """The draft's privacy guarantee; None if it has none."""
+        return self.privacy if isinstance(self.privacy, Guarantee) else None
+
+    def with_checksum(self) -> Self:
+        """Return the invitation with the checksum of its content."""
+        return self.model_copy(update={"checksum": sha256(covered_bytes(self.to_bytes(), "checksum"))})
+
+
+class Card(Message):
+    """What `fedbucket join` writes for the parent. It holds no secret.
+
+    Attributes:
+        id: the consortium's id, from the invitation.
+        cloud: the member's Terraform card.
+        signature: of all other fields, by `member.signing_key`. It shows that the sender holds that key.
+    """
+
+    format: Literal["fedbucket/1 card"] = "fedbucket/1 card"
+    consortium: ConsortiumName
+    id: Sha256
+    member: MemberEntry
+    cloud: dict[str, JsonValue] | None = None
+    signature: Signature = "0" * 128
+
+
+def covered_bytes(data: bytes, seal: str) -> bytes:
+    """Return what the field `seal` of a JSON object covers: its other fields, whatever their order and white space."""
+    content = {name: value for name, value in json.loads(data).items() if name != seal}
+    return json.dumps(content, sort_keys=True, separators=(",", ":")).encode()
+
+
+def read_invitation(path: Path) -> Invitation:
+    """Return the invitation in a file; raises InvalidDocument if it is damaged or another kind of file."""
+    remedy = "Ask the parent for the file that `fedbucket invite` wrote. Nothing was changed"
+    invitation: Invitation
+    invitation, data = _read(path, Invitation, "an invitation", remedy)
+    if invitation.checksum != sha256(covered_bytes(data, "checksum")):
+        raise InvalidDocument(f"{path}: the checksum does not match, so the invitation was damaged or edited. {remedy}")
+    return invitation
+
+
+def read_card(path: Path) -> Card:
+    """Return the card in a file; raises InvalidDocument if it is damaged, wrongly signed or another kind of file."""
+    from fedbucket.protocol.consortium.signatures import is_signed  # needs the extra "secure"
+
+    remedy = "Ask the member for the file that `fedbucket join` wrote. Nothing was changed"
+    card: Card
+    card, data = _read(path, Card, "a member's card", remedy)
+    if not is_signed(card.member.signing_key, covered_bytes(data, "signature"), card.signature):
+        raise InvalidDocument(f"{path}: the signature does not match, so the card was damaged or edited. {remedy}")
+    return card
+
+
+def _read(path: Path, kind: type[Document], expected: str, remedy: str) -> tuple[Any, bytes]:
+    with path.open("rb") as file:
+        data = file.read(_LARGEST_FILE).removeprefix(b"\xef\xbb\xbf")
+    if f'"{kind.model_fields["format"].default}"'.encode() not in data:
+        raise InvalidDocument(f"{path}: expected {expected}, got another kind of file. {remedy}")
+    try:
+        return kind.from_bytes(data, str(path)), data
+    except InvalidDocument as error:
+        raise InvalidDocument(f"{error}. {remedy}") from error

@@ -1,0 +1,177 @@
+"""What the members of a consortium and its parent publish: member lists, proposals, decisions and openings."""
+
+from typing import Annotated, Literal, Self
+
+from pydantic import Field, model_validator
+
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Document, Message, sha256
+from fedbucket.protocol.settings.fields import (
+    ConsortiumName,
+    Count,
+    FederationName,
+    Identifier,
+    PublicKey,
+    Sha256,
+    VerifyingKey,
+    WatchedUrl,
+    absent_unless_used,
+)
+from fedbucket.protocol.settings.study import Organisation
+from fedbucket.protocol.stores import Store
+
+DeclineCode = Literal["declined", "data", "budget", "task", "privacy", "members"]
+"""Why a client does not take part. A person chooses it, so no single row decides it."""
+DepartureCode = Literal["withdrawn", "expired"]
+Signature = Annotated[str, Field(pattern="^[0-9a-f]{128}$")]
+
+DECISION_LIMIT = 4096  # bytes; a decision has about 500
+_FINGERPRINT_DIGITS = 32  # 128 bits: a parent who forges two lists needs 2^64 attempts for a collision
+
+
+class MemberEntry(Document):
+    """One member of a consortium.
+
+    Attributes:
+        examples: the number that it declared when it joined, which is the default for new studies.
+        inbox: its bucket for tickets; None if it polls.
+    """
+
+    id: Identifier
+    signing_key: VerifyingKey
+    examples: Count | None = None
+    inbox: WatchedUrl | None = None
+
+
+class Members(Message):
+    """`CONSORTIUM/public/members.N.json`: who belongs to a consortium. List 0 is empty and reserves the name.
+
+    Attributes:
+        id: random, chosen with the invitation, so that two consortiums of one name differ.
+        coordinator: the parent's organisation, which each new study names.
+    """
+
+    consortium: ConsortiumName
+    id: Sha256
+    members: tuple[MemberEntry, ...]
+    coordinator: Organisation | None = Field(None, exclude_if=absent_unless_used)
+
+    @model_validator(mode="after")
+    def _check_unique(self) -> Self:
+        if not len(self.members) == len(self.signing_keys) == len(set(self.signing_keys.values())):
+            raise ValueError("members: expected every id and every signing key once")
+        return self
+
+    @property
+    def signing_keys(self) -> dict[str, str]:
+        """The public signing key of each member, sorted by id."""
+        return dict(sorted((member.id, member.signing_key) for member in self.members))
+
+    @property
+    def sha256(self) -> str:
+        """The digest of the consortium's identity and of every member's id and signing key."""
+        lines = [f"{client} {key}" for client, key in self.signing_keys.items()]
+        return sha256("\n".join(["fedbucket/1 members", self.consortium, self.id, *lines]).encode())
+
+    @property
+    def fingerprint(self) -> str:
+        """The start of `sha256` in groups of four digits, which members compare among themselves."""
+        return "-".join(self.sha256[start : start + 4] for start in range(0, _FINGERPRINT_DIGITS, 4))
+
+
+class Proposal(Message):
+    """`CONSORTIUM/public/study.STUDY.json`: a study's settings and initial model are published."""
+
+    federation: FederationName
+    settings_sha256: Sha256
+
+
+class Decision(Message):
+    """`updates/C/study.decision.json`: a client's signed answer to a proposal.
+
+    Attributes:
+        masking_key: the public half of its key for this study, if it is ready and the study is masked.
+        rounds: how many rounds, from the first, it has approved; omitted if it has approved all.
+    """
+
+    federation: FederationName
+    client: Identifier
+    settings_sha256: Sha256
+    answer: Literal["ready"] | DeclineCode
+    masking_key: PublicKey | None
+    rounds: Count | None = Field(None, exclude_if=absent_unless_used)
+    signature: Signature
+
+    @property
+    def signed_text(self) -> bytes:
+        """What `signature` covers: every other field."""
+        fields = (self.federation, self.client, self.settings_sha256, self.answer, self.masking_key or "")
+        limit = [] if self.rounds is None else [str(self.rounds)]
+        return "\n".join(["fedbucket/1 decision", *fields, *limit]).encode()
+
+
+class Departure(Message):
+    """`updates/C/study.departure.json`: a client that was ready takes no further part."""
+
+    federation: FederationName
+    client: Identifier
+    reason: DepartureCode
+
+
+class Opening(Message):
+    """`public/opening.json`: the aggregator's decision to start a study, or to end it before its first round.
+
+    Attributes:
+        ready: the decisions of the clients that take part; empty unless the study started.
+        declined: the code of each client that refused. "invalid" stands for a damaged or wrongly signed decision, and
+            "budget" also for a partial approval because of which the study could not give a model.
+        silent: the clients that had not answered.
+    """
+
+    federation: FederationName
+    outcome: Literal["started", "declined", "unapproved", "stopped"]
+    ready: dict[Identifier, Decision]
+    declined: dict[Identifier, DeclineCode | DepartureCode | Literal["invalid"]]
+    silent: tuple[Identifier, ...]
+
+    @property
+    def masking_keys(self) -> dict[str, str]:
+        """The public masking key of each client that has one, sorted by id."""
+        return {client: each.masking_key for client, each in sorted(self.ready.items()) if each.masking_key}
+
+    @property
+    def masking_context(self) -> str:
+        """The digest of all signed decisions. Clients that were shown different keys derive different masks."""
+        return sha256(b"\n\n".join(decision.signed_text for _, decision in sorted(self.ready.items())))
+
+
+def list_studies(store: Store, consortium: str) -> list[str]:
+    """Return the federation names of a consortium's studies, sorted; empty if there is no such consortium."""
+    listed = (keys.parse(info.key) for info in store.list(keys.Proposal.prefix(consortium=consortium)))
+    return sorted(key.federation for key in listed if isinstance(key, keys.Proposal))
+
+
+def proposal_key(federation: str) -> str:
+    """Return the key of a study's proposal."""
+    return str(keys.Proposal(*federation.split(".")))
+
+
+def list_member_lists(store: Store, consortium: str) -> list[keys.Members]:
+    """Return the keys of a consortium's member lists, oldest first; empty if there is no such consortium."""
+    listed = (keys.parse(info.key) for info in store.list(keys.Members.prefix(consortium=consortium)))
+    return [key for key in listed if isinstance(key, keys.Members)]
+
+
+def read_members(store: Store, consortium: str, digest: str | None = None) -> Members | None:
+    """Return the newest member list, or the newest one with this digest; None if there is none."""
+    for key in reversed(list_member_lists(store, consortium)):
+        members = Members.from_bytes(store.read(str(key)), f"{key} in {store.url}")
+        if digest in (None, members.sha256):
+            return members
+    return None
+
+
+def read_opening(store: Store, federation: str) -> Opening:
+    """Return how a study was opened; raises NotFound while it waits for approvals."""
+    key = str(keys.Opening(federation))
+    return Opening.from_bytes(store.read(key), f"{key} in {store.url}")

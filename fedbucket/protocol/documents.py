@@ -1,0 +1,163 @@
+"""Base classes of the JSON documents in buckets: validated when read, and canonically encoded when written."""
+
+import hashlib
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+from fedbucket.protocol import strict_json
+from fedbucket.protocol.errors import InvalidDocument, NotFound
+from fedbucket.protocol.visible import visible
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.stores import Store
+
+_LISTED = 1000  # the most problems that one error lists
+# The limit per message. The answers of 1,000 masked clients have that many, and each invalid one costs 1 KB of memory.
+_MOST_VALUES = 300_000
+_EXPECTED: Mapping[str, str] = {
+    "extra_forbidden": "no such field",
+    "string_type": "expected a valid string",
+    "int_type": "expected a valid integer",
+    "int_from_float": "expected a valid integer",
+    "float_type": "expected a valid number",
+    "bool_type": "expected a valid boolean",
+    "tuple_type": "expected a valid array",
+    "dict_type": "expected an object",
+    "model_type": "expected an object",
+    "finite_number": "expected a finite number",
+    "literal_error": "expected {expected}",
+    "enum": "expected {expected}",
+    "greater_than": "expected greater than {gt}",
+    "greater_than_equal": "expected greater than or equal to {ge}",
+    "less_than": "expected less than {lt}",
+    "less_than_equal": "expected less than or equal to {le}",
+    "string_too_short": "expected at least {min_length} characters",
+    "string_pattern_mismatch": "expected text of the form {pattern}",
+    "too_short": "expected at least {min_length} item",
+}
+"""The expectation to report, by pydantic's error type."""
+
+
+class Document(BaseModel):
+    """A frozen JSON object; unknown fields, coerced types and NaN are refused."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
+
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        """Give newer fields their defaults, in an estimator that a user has saved with an earlier version."""
+        super().__setstate__(state)
+        for name, field in type(self).model_fields.items():
+            if name not in vars(self) and not field.is_required():
+                vars(self)[name] = field.get_default(call_default_factory=True)
+
+    def to_bytes(self) -> bytes:
+        """Return the canonical encoding: UTF-8, sorted keys, two spaces of indentation and a final newline."""
+        content = self.model_dump(mode="json")
+        return (json.dumps(content, indent=2, sort_keys=True, ensure_ascii=False, allow_nan=False) + "\n").encode()
+
+    @classmethod
+    def from_bytes(cls, data: bytes, source: str) -> Self:
+        """Parse and validate `data`. `source` is its name in error messages.
+
+        Raises:
+            InvalidDocument: it is not JSON, has a duplicate key, or does not match the class. All problems are listed.
+        """
+        try:
+            content = strict_json.loads(data)
+        except ValueError as error:
+            raise InvalidDocument(f"{source}: expected JSON, {error}") from error
+        try:
+            return cls.model_validate_json(data)
+        except ValidationError as error:
+            if (count := error.error_count()) > _LISTED:
+                raise InvalidDocument(
+                    f"{source}: {count} mistakes: this is not the expected kind of document"
+                ) from None
+            raise InvalidDocument(f"{source}: " + "; ".join(problems(error, content))) from error
+
+
+_Kind = TypeVar("_Kind", bound=Document)
+
+
+class Message(Document):
+    """A document from another party. It is rejected before parsing if it could exhaust a function's memory."""
+
+    @classmethod
+    def from_bytes(cls, data: bytes, source: str) -> Self:
+        """Parse like `Document.from_bytes`, but also raise InvalidDocument if there are too many values."""
+        if (values := sum(map(data.count, (b",", b"[", b"{")))) > _MOST_VALUES:
+            raise InvalidDocument(f"{source}: expected at most {_MOST_VALUES:,} values, got about {values:,}")
+        return super().from_bytes(data, source)
+
+
+def find(store: "Store", key: str, kind: type[_Kind]) -> _Kind | None:
+    """Return the document at `key`, and None if there is none; raises InvalidDocument."""
+    try:
+        return kind.from_bytes(store.read(key), key)
+    except NotFound:
+        return None
+
+
+def problems(error: ValidationError, content: Any) -> list[str]:
+    """Return one line per problem in `content`: the field, what was expected and what was found."""
+    lines = []
+    for problem in error.errors(include_url=False):
+        # A cross-field check, whose lines name their fields.
+        if not problem["loc"] and problem["type"] == "value_error":
+            lines += str(problem["ctx"]["error"]).splitlines()
+        else:
+            lines.append(_line(problem, content))
+    return lines
+
+
+def sha256(data: bytes) -> str:
+    """Return the SHA-256 of `data`, 64 hexadecimal digits."""
+    return hashlib.sha256(data).hexdigest()
+
+
+def _line(problem: Mapping[str, Any], content: Any) -> str:
+    location, kind, value = problem["loc"], problem["type"], problem["input"]
+    if kind == "missing":
+        return f"{_path([*_fields(location[:-1], content), location[-1]])}: is missing"
+    field = _path(_fields(location, content))
+    tag = problem.get("ctx", {}).get("discriminator", "").strip("'")
+    if kind == "union_tag_not_found":
+        return f"{field}.{tag}: is missing"
+    if kind == "union_tag_invalid":
+        return f"{field}.{tag}: expected one of {problem['ctx']['expected_tags']}, got {_shown(value[tag])}"
+    return f"{field}: {_expectation(problem)}, got {_shown(value)}"
+
+
+def _fields(location: Iterable[int | str], content: Any) -> Iterator[int | str]:
+    for part in location:
+        if isinstance(content, Mapping) and part not in content and part in content.values():
+            continue  # a union's tag, not a field
+        yield part
+        try:
+            content = content[part]
+        except (LookupError, TypeError):
+            content = None
+
+
+def _path(fields: Iterable[int | str]) -> str:
+    path = "".join(f"[{field}]" if isinstance(field, int) else f".{field}" for field in fields)
+    return path.lstrip(".") or "the whole"
+
+
+def _expectation(problem: Mapping[str, Any]) -> str:
+    """Return what was expected, from the error's type and context."""
+    kind, context = problem["type"], problem.get("ctx", {})
+    if kind == "value_error":  # our own validators write their own message
+        return str(context["error"])
+    if kind not in _EXPECTED:
+        return str(problem["msg"])
+    numbers = {name: f"{value:g}" if isinstance(value, float) else value for name, value in context.items()}
+    return _EXPECTED[kind].format(**numbers)
+
+
+def _shown(value: Any) -> str:
+    text = visible(json.dumps(value, default=str, ensure_ascii=False))
+    return text if len(text) <= 80 else text[:77] + "…"

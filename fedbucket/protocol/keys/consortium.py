@@ -1,0 +1,235 @@
+"""The keys that only a consortium has: member lists, proposals, decisions, approvals and private keys."""
+
+from dataclasses import dataclass
+
+from fedbucket.protocol.keys.patterns import BaseKey, study_name
+
+
+@dataclass(frozen=True, order=True)
+class Members(BaseKey):
+    """The `number`-th member list of a consortium, from 0. The newest one applies to new studies."""
+
+    pattern = "{consortium}/public/members.{number:06d}.json"
+    consortium: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class Proposal(BaseKey):
+    """A study is published and waits for approvals. Listing these objects finds all studies."""
+
+    pattern = "{consortium}/public/study.{study}.json"
+    consortium: str
+    study: str
+
+    @property
+    def federation(self) -> str:
+        """The study's federation name."""
+        return study_name(self.consortium, self.study)
+
+
+@dataclass(frozen=True, order=True)
+class RequiredVersion(BaseKey):
+    """The oldest version of fedbucket with which a party can take part in a study."""
+
+    pattern = "{federation}/public/version.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class InitialModel(BaseKey):
+    """The weights that become a study's global model 0 when its clients are ready."""
+
+    pattern = "{federation}/public/initial.safetensors"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Opening(BaseKey):
+    """Whether a study started, with the signed decisions of its clients."""
+
+    pattern = "{federation}/public/opening.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Decision(BaseKey):
+    """A client's signed answer to a proposal: ready, or a fixed code."""
+
+    pattern = "{federation}/updates/{client}/study.decision.json"
+    federation: str
+    client: str
+
+
+@dataclass(frozen=True, order=True)
+class Departure(BaseKey):
+    """A client that was ready takes no further part in a study."""
+
+    pattern = "{federation}/updates/{client}/study.departure.json"
+    federation: str
+    client: str
+
+
+@dataclass(frozen=True, order=True)
+class Approval(BaseKey):
+    """In a client's approval store: a person's decision on a study."""
+
+    pattern = "{federation}/approvals/approval.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Revocation(BaseKey):
+    """In a client's approval store: a person has withdrawn the approval."""
+
+    pattern = "{federation}/approvals/revocation.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class KeptDecision(BaseKey):
+    """In private state: the bytes of a `Decision`, stored before they are uploaded."""
+
+    pattern = "{federation}/decisions/decision.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Closed(BaseKey):
+    """In private state: the study has ended, its masking key is deleted and its reservation is released."""
+
+    pattern = "{federation}/decisions/closed.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Uncharged(BaseKey):
+    """In private state: the parent bucket shows a part in this study for which the ledger has no charges."""
+
+    pattern = "{federation}/decisions/uncharged.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class MaskingKey(BaseKey):
+    """In a client's key store: its private key for the secure aggregation of one study."""
+
+    pattern = "{federation}/keys/masking.key"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class SigningKey(BaseKey):
+    """In private state: the private key with which a member signs its decisions."""
+
+    pattern = "{consortium}/signing.key"
+    consortium: str
+
+
+@dataclass(frozen=True, order=True)
+class Installed(BaseKey):
+    """In private state: the `number`-th record of the tasks that a member's deployment can run."""
+
+    pattern = "{consortium}/installed/{number:06d}.json"
+    consortium: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class Offer(BaseKey):
+    """A member's `number`-th offer of a table, from 0. Its suffix is one that deployed IAM conditions allow."""
+
+    pattern = "{consortium}/updates/{client}/_offers/{table}.{number:04d}.unmask.json"
+    consortium: str
+    client: str
+    table: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class KeptOffer(BaseKey):
+    """In a client's approval store: the bytes of an `Offer`, which the client relays."""
+
+    pattern = "{consortium}/offers/{table}.{number:04d}.json"
+    consortium: str
+    table: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class TableApproval(BaseKey):
+    """In a client's approval store: the `number`-th table, from 1, that a person has reviewed for a study."""
+
+    pattern = "{federation}/approvals/table.{number:04d}.json"
+    federation: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class SeenTable(BaseKey):
+    """In private state: the table as the client first saw it, where that `TableApproval` is incomplete or missing."""
+
+    pattern = "{federation}/decisions/table.{number:04d}.json"
+    federation: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class ReleasedTable(BaseKey):
+    """In private state: the table of a study's first release."""
+
+    pattern = "{federation}/decisions/table.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class ApprovedDeclarations(BaseKey):
+    """Beside a `TableApproval`: the `[file]` declarations that it binds."""
+
+    pattern = "{federation}/approvals/table.{number:04d}.file.json"
+    federation: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class ReleasedDeclarations(BaseKey):
+    """Beside a `ReleasedTable`: the `[file]` declarations of a study's first release."""
+
+    pattern = "{federation}/decisions/table.file.json"
+    federation: str
+
+
+ConsortiumKey = (
+    Members
+    | Proposal
+    | RequiredVersion
+    | InitialModel
+    | Opening
+    | Decision
+    | Departure
+    | Approval
+    | Revocation
+    | KeptDecision
+    | Closed
+    | Uncharged
+    | MaskingKey
+    | SigningKey
+    | Installed
+    | Offer
+    | KeptOffer
+    | TableApproval
+    | ApprovedDeclarations
+    | ReleasedDeclarations
+    | SeenTable
+    | ReleasedTable
+)
+
+
+def member_uploads(consortium: str, client: str) -> str:
+    """The prefix of everything that a member has uploaded, to any study of a consortium."""
+    return f"{consortium}/updates/{client}/"
+
+
+def kept_decisions(consortium: str) -> str:
+    """In private state: the prefix of every study's `KeptDecision`, `Closed`, `Uncharged` and table."""
+    return f"{consortium}/decisions/"

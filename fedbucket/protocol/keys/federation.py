@@ -1,0 +1,224 @@
+"""The keys of a federation's rounds, in the parent bucket and in the clients' inboxes."""
+
+from dataclasses import dataclass
+
+from fedbucket.protocol.keys.patterns import BaseKey, consortium_of
+
+
+@dataclass(frozen=True, order=True)
+class Settings(BaseKey):
+    """The agreed settings, as the parent published them."""
+
+    pattern = "{federation}/public/federation.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Model(BaseKey):
+    """Global model `round`, from which round `round` starts."""
+
+    pattern = "{federation}/public/models/{round:06d}.safetensors"
+    federation: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class Finished(BaseKey):
+    """The run has ended, and why."""
+
+    pattern = "{federation}/public/finished.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Stop(BaseKey):
+    """The parent's request to end the run early. Clients check for it before every charge."""
+
+    pattern = "{federation}/public/stop.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Best(BaseKey):
+    """With early stopping: the global model that had the best shared metric."""
+
+    pattern = "{federation}/public/best.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Rejection(BaseKey):
+    """The code with which a client's update was rejected, where a client without an inbox can read it."""
+
+    pattern = "{federation}/public/rejections/{client}/{round:06d}.json"
+    federation: str
+    client: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class Ticket(BaseKey):
+    """In a client's inbox: the parent's notice that a round has opened."""
+
+    pattern = "{federation}/inbox/{round:06d}.json"
+    federation: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class Answer(BaseKey):
+    """A client's answer to a round: its update, or its withdrawal from the round."""
+
+    pattern = "{federation}/updates/{client}/{round:06d}.{withdrawn}"
+    federation: str
+    client: str
+    round: int
+    withdrawn: bool = False
+
+
+@dataclass(frozen=True, order=True)
+class UnmaskTicket(BaseKey):
+    """In a client's inbox: the parent's notice that a frozen cohort waits for the client's shares of the masks."""
+
+    pattern = "{federation}/inbox/{round:06d}.unmask.json"
+    federation: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class UnmaskRequest(BaseKey):
+    """What one client needs to answer for a frozen cohort: the cohort, and the shares that were sealed for it.
+
+    It can be public, because the shares are encrypted, and every client can read that prefix already.
+    """
+
+    pattern = "{federation}/public/requests/{client}/{round:06d}.json"
+    federation: str
+    client: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class UnmaskAnswer(BaseKey):
+    """A client's shares of the masks that are left in the sum of a cohort."""
+
+    pattern = "{federation}/updates/{client}/{round:06d}.unmask.json"
+    federation: str
+    client: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class Outcome(BaseKey):
+    """The answers that remove the masks from a cohort's sum, or why they cannot be removed."""
+
+    pattern = "{federation}/rounds/{round:06d}/outcome.json"
+    federation: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class Receipt(BaseKey):
+    """The parent's decision on one client's answer to a round."""
+
+    pattern = "{federation}/rounds/{round:06d}/receipts/{client}.json"
+    federation: str
+    round: int
+    client: str
+
+
+@dataclass(frozen=True, order=True)
+class Cohort(BaseKey):
+    """The frozen set of updates that a round aggregates."""
+
+    pattern = "{federation}/rounds/{round:06d}/cohort.json"
+    federation: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class Summary(BaseKey):
+    """The result of a round."""
+
+    pattern = "{federation}/rounds/{round:06d}/summary.json"
+    federation: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class Pruned(BaseKey):
+    """The updates of a closed round that pruning has deleted."""
+
+    pattern = "{federation}/rounds/{round:06d}/pruned.json"
+    federation: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class OptimizerState(BaseKey):
+    """The server optimizer's state after a round. Only strategies with an optimizer have this object."""
+
+    pattern = "{federation}/rounds/{round:06d}/optimizer.safetensors"
+    federation: str
+    round: int
+
+
+FederationKey = (
+    Settings
+    | Model
+    | Finished
+    | Stop
+    | Best
+    | Rejection
+    | Ticket
+    | Answer
+    | UnmaskTicket
+    | UnmaskRequest
+    | UnmaskAnswer
+    | Outcome
+    | Receipt
+    | Cohort
+    | Summary
+    | Pruned
+    | OptimizerState
+)
+
+
+def everything(federation: str) -> str:
+    """The prefix of all objects of a federation; for a study, of its whole consortium."""
+    return f"{consortium_of(federation) or federation}/"
+
+
+def public(federation: str) -> str:
+    """The prefix of the objects that every client may read."""
+    return str(Settings(federation)).removesuffix("federation.json")
+
+
+def models(federation: str) -> str:
+    """The prefix of all global models."""
+    return Model.prefix(federation=federation)
+
+
+def updates(federation: str, client: str) -> str:
+    """The prefix of all of a client's answers."""
+    return Answer.prefix(federation=federation, client=client)
+
+
+def all_updates(federation: str) -> str:
+    """The prefix of all answers of all clients; for a study, to all studies of its consortium."""
+    return Answer.prefix(federation=federation)
+
+
+def rounds(federation: str) -> str:
+    """The prefix of the parent's records of all rounds."""
+    return Cohort.prefix(federation=federation)
+
+
+def receipts(federation: str, round_: int) -> str:
+    """The prefix of all receipts of a round."""
+    return Receipt.prefix(federation=federation, round=round_)
+
+
+def tickets(federation: str) -> str:
+    """The prefix, in a client's inbox, of all tickets of a federation."""
+    return Ticket.prefix(federation=federation)

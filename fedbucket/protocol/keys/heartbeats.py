@@ -1,0 +1,31 @@
+"""The keys of heartbeats. `parse` does not recognise them, so they trigger no step."""
+
+import re
+
+from fedbucket.protocol.keys.patterns import FEDERATION, IDENTIFIER
+
+_HEARTBEAT = re.compile(rf"{FEDERATION}/(public|updates/{IDENTIFIER})/_heartbeats/[^/]+", re.ASCII)
+
+
+def heartbeats(consortium: str, client: str | None) -> str:
+    """Return the prefix of a member's heartbeats, or of the parent's. No study's name has an underscore."""
+    folder = "public" if client is None else f"updates/{client}"
+    return f"{consortium}/{folder}/_heartbeats/"
+
+
+def heartbeats_of_day(prefix: str, day: int) -> str:
+    """Return the prefix of a party's heartbeats on one day, counted from 1970."""
+    return f"{prefix}{day:06d}."
+
+
+def heartbeat(prefix: str, day: int, number: int) -> str:
+    """Return the key of a day's `number`-th heartbeat, from 0.
+
+    It has the suffix of an answer, so that the IAM conditions of existing deployments let a member create it.
+    """
+    return f"{heartbeats_of_day(prefix, day)}{number:04d}.unmask.json"
+
+
+def is_heartbeat(key: str) -> bool:
+    """Return whether a key is that of a heartbeat."""
+    return _HEARTBEAT.fullmatch(key) is not None

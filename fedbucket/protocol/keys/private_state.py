@@ -1,0 +1,171 @@
+"""The keys in a client's private state: its ledgers, releases and training progress."""
+
+from dataclasses import dataclass
+
+from fedbucket.protocol.keys.patterns import BaseKey
+
+LEDGERS = "ledger/"
+
+
+@dataclass(frozen=True, order=True)
+class Agreed(BaseKey):
+    """The digest of the settings to which the client has bound this federation name."""
+
+    pattern = "{federation}/agreed.json"
+    federation: str
+
+
+@dataclass(frozen=True, order=True)
+class Release(BaseKey):
+    """The bytes of an `Answer`, stored before they are uploaded."""
+
+    pattern = "{federation}/releases/{round:06d}.{withdrawn}"
+    federation: str
+    round: int
+    withdrawn: bool = False
+
+
+@dataclass(frozen=True, order=True)
+class Unmasked(BaseKey):
+    """The only cohort of a round for which the client has revealed its shares."""
+
+    pattern = "{federation}/unmasked/{round:06d}.json"
+    federation: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class Fetched(BaseKey):
+    """The global model that `fedbucket client fetch` has handed out for a round."""
+
+    pattern = "{federation}/fetched/{round:06d}.json"
+    federation: str
+    round: int
+
+
+@dataclass(frozen=True, order=True)
+class Attempt(BaseKey):
+    """The `number`-th marker, from 0, that training for a round has started."""
+
+    pattern = "{federation}/attempts/{round:06d}/{number:04d}.json"
+    federation: str
+    round: int
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class Checkpoint(BaseKey):
+    """The `number`-th checkpoint, from 0, of the training for a round."""
+
+    pattern = "{federation}/checkpoints/{round:06d}/{number:04d}.safetensors"
+    federation: str
+    round: int
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class Embeddings(BaseKey):
+    """The `number`-th part, from 0, of the cached embeddings. They lie among the checkpoints, and go with them."""
+
+    pattern = "{federation}/checkpoints/embeddings/{number:06d}.safetensors"
+    federation: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class ImageDigests(BaseKey):
+    """The `number`-th part, from 0, of the cached digests of images in a bucket. They go with the checkpoints too."""
+
+    pattern = "{federation}/checkpoints/digests/{number:06d}.safetensors"
+    federation: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class LedgerEntry(BaseKey):
+    """The `number`-th entry of a data set's privacy ledger, which all federations share.
+
+    `dataset` may also be the name that `masks_account` returns.
+    """
+
+    pattern = "ledger/{dataset}/{number:06d}.json"
+    dataset: str
+    number: int
+
+
+@dataclass(frozen=True, order=True)
+class WithoutDp(BaseKey):
+    """Beside a ledger's chain: the data set has served the federation or study `name` without differential privacy."""
+
+    pattern = "ledger/{dataset}.notes/{name}.without-dp.json"
+    dataset: str
+    name: str
+
+
+@dataclass(frozen=True, order=True)
+class DisjointSets(BaseKey):
+    """Beside a ledger's chain: the hold-out rule of `name` keeps a row's cost within the larger of its two totals."""
+
+    pattern = "ledger/{dataset}.notes/{name}.disjoint-sets.json"
+    dataset: str
+    name: str
+
+
+@dataclass(frozen=True, order=True)
+class SharedNoise(BaseKey):
+    """Beside a ledger's chain: how many clients share the noise of the sampled rounds with these settings."""
+
+    pattern = "ledger/{dataset}.notes/{settings_sha256}.shared-noise.json"
+    dataset: str
+    settings_sha256: str
+
+
+PrivateStateKey = (
+    Agreed
+    | Release
+    | Unmasked
+    | Fetched
+    | Attempt
+    | Checkpoint
+    | Embeddings
+    | ImageDigests
+    | LedgerEntry
+    | WithoutDp
+    | DisjointSets
+    | SharedNoise
+)
+
+
+def attempts(federation: str, round_: int) -> str:
+    """The prefix of all attempts to train for a round."""
+    return Attempt.prefix(federation=federation, round=round_)
+
+
+def checkpoints(federation: str, round_: int) -> str:
+    """The prefix of all checkpoints of a round."""
+    return Checkpoint.prefix(federation=federation, round=round_)
+
+
+def working_files(federation: str) -> str:
+    """The prefix of a federation's checkpoints and embeddings, which are derived from rows without noise."""
+    return Checkpoint.prefix(federation=federation)
+
+
+def releases(federation: str) -> str:
+    """The prefix of all releases to a federation."""
+    return Release.prefix(federation=federation)
+
+
+def unmasked(federation: str) -> str:
+    """The prefix of the records of the cohorts for which shares were revealed."""
+    return Unmasked.prefix(federation=federation)
+
+
+def ledger(dataset: str) -> str:
+    """The prefix of a data set's privacy ledger."""
+    return LedgerEntry.prefix(dataset=dataset)
+
+
+def masks_account(federation: str) -> str:
+    """Return the name of the ledger of a masked federation without DP. No data set can have this name."""
+    return f"{federation}.masks"

@@ -1,0 +1,35 @@
+"""The keys of the probes with which `fedbucket doctor` tests a deployment."""
+
+import re
+
+from fedbucket.protocol.keys.patterns import FEDERATION
+
+PROBES = "probe-"
+"""The start of the last part of every probe's key."""
+
+_QUESTION = re.compile(
+    rf"(?:{FEDERATION}/(?:public/models|inbox)/)?probe-\.(?P<name>[0-9a-f]{{12}})\.unmask\.json", re.ASCII
+)
+
+
+def probe(prefix: str, name: str) -> str:
+    """Return the key of a probe.
+
+    It has six characters in place of a round number, and the suffix of an answer. The IAM conditions in
+    `infra/modules/contract` therefore accept it wherever a party may create objects, without any wider permission.
+
+    Args:
+        prefix: a key prefix that ends with a slash, or "".
+        name: an identifier.
+    """
+    return f"{prefix}{PROBES}.{name}.unmask.json"
+
+
+def asked(key: str) -> str | None:
+    """Return the name of a probe that asks a function for its self-check; None for any other object.
+
+    Such a probe is placed where objects trigger functions. No client can put one into the parent bucket. A parent can
+    put one into an inbox, so `probing.ProbeResponder.answer` requires a copy in the party's own bucket.
+    """
+    found = _QUESTION.fullmatch(key)
+    return found["name"] if found else None

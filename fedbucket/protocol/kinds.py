@@ -1,0 +1,43 @@
+"""What the protocol needs of a kind of model. The aggregator and the client name no kind: they ask `find_kind`."""
+
+from collections.abc import Sequence
+from pkgutil import resolve_name
+from typing import Protocol, cast
+
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.sums import State, SumRound, Total
+
+# Kinds are plug-ins: they build on the aggregator and the client, so their table is resolved by name on first use.
+_TABLE_OF_KINDS = "fedbucket.learners.kinds:kind_of"
+
+
+class Kind(Protocol):
+    """The part of `learners.kind.ModelKind` that the protocol calls."""
+
+    @property
+    def plan(self) -> Sequence[SumRound]:
+        """The rounds of bounded sums, in order; empty if clients upload trained weights."""
+
+    @property
+    def needs_torch(self) -> bool:
+        """Whether a site needs PyTorch."""
+
+    def advance(self, round_: int, state: State, total: Total | None) -> State:
+        """Return the next global model's tensors from the total of a planned round; `total` is None if it was void."""
+
+    def is_fitted(self, store: Store, round_: int) -> bool:
+        """Return whether global model `round_` has learned anything."""
+
+    def find_problem(self, store: Store, round_: int) -> str | None:
+        """Return why global model `round_` is unusable although it was fitted; None if it is usable."""
+
+
+def find_kind(settings: FederationSettings) -> Kind:
+    """Return the federation's kind of model, as far as its settings determine it."""
+    return cast(Kind, resolve_name(_TABLE_OF_KINDS)(settings))
+
+
+def planned_round(settings: FederationSettings, round_: int) -> SumRound | None:
+    """Return one round of the plan; None for a federation that averages trained weights."""
+    return find_kind(settings).plan[round_] if settings.uses_sums else None

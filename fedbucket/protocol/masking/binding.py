@@ -1,0 +1,80 @@
+"""Domain separation: every secret and hash of secure aggregation is bound to one round and one purpose.
+
+Keys are derived from a pair's shared secret, which each of the two computes from its own private key and the other's
+public key (X25519, RFC 7748). HKDF (RFC 5869) binds them to one federation (its settings digest), one round and one
+global model. Each field in a list is prefixed with its length, so that no two lists have the same encoding.
+"""
+
+import hashlib
+import struct
+from dataclasses import dataclass
+from functools import lru_cache
+
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from fedbucket.protocol.masking.numbers import SECRET_BYTES
+
+_PROTOCOL = b"fedbucket/1 secagg"
+_COMMITTED = struct.Struct(">4H")  # as `_fields` would write two numbers and the length of a value, but faster
+
+
+@dataclass(frozen=True)
+class Binding:
+    """The context to which one round's keys and hashes are bound.
+
+    Attributes:
+        settings_sha256: covers the roster, and with it all public keys. For a consortium's study it is
+            `Opening.masking_context`.
+        model_sha256: the digest of the global model that the round starts from.
+    """
+
+    settings_sha256: str
+    round: int
+    model_sha256: str
+
+    def pair_secret(self, shared: bytes, one: str, other: str) -> int:
+        """Return k_ij, the secret of the mask that two clients share; the same for both."""
+        return int.from_bytes(self._derive(shared, SECRET_BYTES, b"mask", *sorted((one.encode(), other.encode()))))
+
+    def seal_info(self, shared: bytes, dealer: str, recipient: str, body_sha256: str) -> bytes:
+        """Return the 32-byte HPKE info to which a sealed row of shares is bound.
+
+        It depends on a key that only the two clients know, which authenticates the sender.
+
+        Args:
+            body_sha256: the digest of the masked update and of the commitments to its shares.
+        """
+        names = dealer.encode(), recipient.encode()
+        key = self._derive(shared, 32, b"seal", *names)
+        return hashlib.sha256(_fields(key, *self._fields, *names, bytes.fromhex(body_sha256))).digest()
+
+    def commitment(self, dealer: str, secret: int, place: int, value: bytes) -> bytes:
+        """Return the hash of a share, or of the secret itself, 32 bytes.
+
+        Args:
+            secret: which of the dealer's secrets: 0 for b, j for that of its pair with the j-th client.
+            place: 0 for the secret itself, j for the share of the j-th client.
+            value: 32 bytes.
+        """
+        found = _commitment_prefix(self, dealer).copy()
+        found.update(_COMMITTED.pack(4, secret, place, len(value)) + value)
+        return found.digest()
+
+    @property
+    def _fields(self) -> tuple[bytes, ...]:
+        return bytes.fromhex(self.settings_sha256), self.round.to_bytes(8), bytes.fromhex(self.model_sha256)
+
+    def _derive(self, shared: bytes, length: int, purpose: bytes, *names: bytes) -> bytes:
+        settings, *rest = self._fields
+        info = _fields(_PROTOCOL, purpose, *rest, *names)
+        return HKDF(SHA256(), length, salt=settings, info=info).derive(shared)
+
+
+@lru_cache(maxsize=1024)  # a dealer has hundreds of commitments per round, all with the same prefix
+def _commitment_prefix(binding: Binding, dealer: str) -> "hashlib._Hash":
+    return hashlib.sha256(_fields(b"fedbucket/1 share", *binding._fields, dealer.encode()))
+
+
+def _fields(*fields: bytes) -> bytes:
+    return b"".join(len(field).to_bytes(2) + field for field in fields)

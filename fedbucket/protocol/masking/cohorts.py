@@ -1,0 +1,17 @@
+"""Identify the cohort that a client answers for, and the absent clients whose pair masks remain."""
+
+import hashlib
+from collections.abc import Iterable, Sequence
+
+from fedbucket.protocol.records import Dealt
+
+
+def cohort_sha256(model_sha256: str, members: Iterable[Dealt]) -> str:
+    """Return the digest that identifies a cohort. It covers the round's model, the members and their uploads."""
+    lines = [model_sha256, *(f"{member.client} {member.body_sha256}" for member in members)]
+    return hashlib.sha256("\n".join(lines).encode()).hexdigest()
+
+
+def absent(roster: Sequence[str], members: Iterable[str]) -> list[str]:
+    """Return the clients of the roster whose pair masks do not cancel in the cohort's sum, sorted."""
+    return sorted(set(roster) - set(members))

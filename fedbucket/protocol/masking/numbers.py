@@ -1,0 +1,192 @@
+"""The encoding of a masked update: integer multiples of a public step, modulo 2³² or 2⁶⁴.
+
+A client encodes x_k = n_k·u_k, its difference times its declared weight, so that the parent only has to add. With DP,
+the step g is the power of two in (σ/128, σ/64], where σ is the sd of one client's share of the noise. The sum of the
+clients' rounded noises is then negligibly far from a rounded Gaussian: see docs/specification/privacy-proofs.md.
+A client that adds all of its noise, as under DP-SGD, clips and rounds afterwards, which is post-processing.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import numpy as np
+
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.privacy.noise import noise_sd
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, honest_noises
+from fedbucket.protocol.sums import SumRound, longest_sum, sum_noise_sd
+from fedbucket.protocol.weights.file import WeightFile
+from fedbucket.protocol.weights.layout import Tensor
+
+SECRET_BYTES = 31  # of a mask's secret; any 31 bytes are below p
+SHARE_BYTES = 32
+HASH_BYTES = 32
+# A masked update's metadata field: the SHA-256 of its words and commitments, to which its shares are bound.
+BODY = "body"
+SEAL_BYTES = 48  # HPKE's overhead: an encapsulated key and a tag
+
+_STEPS_IN_SD = 6  # σ is at least 2^this many steps; the theorem needs 8 steps
+_MAX_DEVIATIONS = 12.0  # in standard deviations: a bound on every draw of the noise
+_WIDEST_SUM = 62  # bits, excluding the sign
+_FALSE_ALARM_BITS = 40  # an honest sum is mistaken for a corrupt one with probability 2^−this
+_PADDED = 1.01  # bounds the factor by which clients pad their noise for rounding, up to z√d = 5·10⁶
+_NOISELESS_EXPONENT = -32  # without DP: finer than float32 for any sum, and sums up to 2³¹ fit 64 bits
+_FULL_NOISE_BITS = 44  # of the largest sum of clients that add all of their noise; a corrupt sum is far beyond it
+_NOISELESS_ROW_BOUND = 1e5  # without DP: a bound on what one row adds to any element of a sum
+
+
+@dataclass(frozen=True)
+class FixedPoint:
+    """The fixed-point format of a federation's masked updates.
+
+    Attributes:
+        dtype: the type of a word, by its safetensors name.
+        exponent: the step is 2^exponent, in units of the weights times examples.
+    """
+
+    dtype: Literal["U32", "U64"]
+    exponent: int
+
+    @property
+    def step(self) -> float:
+        """The step g."""
+        return math.ldexp(1.0, self.exponent)
+
+    @property
+    def unsigned(self) -> np.dtype[Any]:
+        """The NumPy dtype of a word."""
+        return np.dtype("<u4" if self.dtype == "U32" else "<u8")
+
+    @property
+    def signed(self) -> np.dtype[Any]:
+        """The NumPy dtype of a signed word, for a sum without its masks."""
+        return np.dtype("<i4" if self.dtype == "U32" else "<i8")
+
+
+def fixed_point_of(settings: FederationSettings) -> FixedPoint:
+    """Return the fixed-point format of a federation with secure aggregation. All parties compute the same one.
+
+    Raises:
+        SettingsError: the step is too coarse for the noise, or too fine for a sum in 64 bits.
+    """
+    if settings.guarantee is None:
+        return FixedPoint("U64", _NOISELESS_EXPONENT)
+    if not settings.shares_noise:
+        largest = math.frexp(_bound_sum(settings, [entry.examples for entry in settings.client], 1))[1]
+        return FixedPoint("U64", largest - _FULL_NOISE_BITS)
+    sd = share_sd(settings)
+    coarsest = math.frexp(sd)[1] - 1 - _STEPS_IN_SD
+    lattice = secure_aggregation(settings).lattice
+    exponent = coarsest if lattice is None else lattice
+    weights = [weight_of(settings, entry.examples) for entry in settings.client]
+    bound = sum(weights) * settings.guarantee.update_bound(settings.train)
+    largest = math.frexp(bound + _MAX_DEVIATIONS * sd * math.sqrt(len(weights)))[1]  # a sum is below 2^largest
+    if not largest - _WIDEST_SUM <= exponent <= coarsest:
+        expected = f"expected from {largest - _WIDEST_SUM} to {coarsest}, got {exponent}"
+        raise SettingsError(settings.name, [f"secure_aggregation.lattice: {expected}"])
+    return FixedPoint("U32" if largest - exponent <= 31 else "U64", exponent)
+
+
+def sum_fixed_point(settings: FederationSettings, planned: SumRound) -> FixedPoint:
+    """Return how the masked sums of one round are written. The step follows that round's share of the budget.
+
+    Words have 64 bits, so that rows beyond those declared cannot make a total wrap around.
+    """
+    if settings.guarantee is None:
+        largest = math.frexp(_NOISELESS_ROW_BOUND * sum(entry.examples for entry in settings.client))[1]
+        return FixedPoint("U64", max(_NOISELESS_EXPONENT, largest - _WIDEST_SUM))
+    return FixedPoint("U64", math.frexp(client_noise_sd(settings, planned))[1] - 1 - _STEPS_IN_SD)
+
+
+def client_noise_sd(settings: FederationSettings, planned: SumRound) -> float:
+    """Return the sd of the noise that one client adds to each element of a round's sum; 0 without privacy."""
+    if settings.guarantee is None:
+        return 0.0
+    shared_by = noises(settings) if settings.secure_aggregation else 1
+    return sum_noise_sd(settings.guarantee, planned.share) / math.sqrt(shared_by)
+
+
+def largest_total(settings: FederationSettings, planned: SumRound, num_examples: Sequence[int]) -> float:
+    """Return the L2 norm that the total of honest clients exceeds with probability 2⁻⁴⁰; see `largest_sum`."""
+    if settings.guarantee is None:
+        return math.inf
+    members, root, sd = len(num_examples), math.sqrt(planned.size), client_noise_sd(settings, planned)
+    noise = sd * math.sqrt(members) * (root + math.sqrt(2 * _FALSE_ALARM_BITS * math.log(2)))
+    return _PADDED * (longest_sum(sum(num_examples)) + noise + members * math.ldexp(sd, -_STEPS_IN_SD) * root)
+
+
+def largest_sum(settings: FederationSettings, num_examples: Sequence[int], elements: int) -> float:
+    """Return the L2 norm that the sum of honest clients' x_k exceeds with probability 2⁻⁴⁰; infinite without DP.
+
+    The norm of Σ n_k·u_k is at most Σ n_k·B, where B bounds a client's difference. The noise of m clients is N(0, mσ²)
+    in each of d elements, and its norm exceeds σ√m(√d + √(2 ln 1/p)) with a probability below p (Boucheron, Lugosi,
+    Massart, "Concentration Inequalities", 2013, theorem 5.6). Rounding moves each element of a client by less than a
+    step g.
+
+    Args:
+        num_examples: the declared examples of each member of the cohort.
+        elements: d.
+    """
+    if settings.guarantee is None:
+        return math.inf
+    members, root = len(num_examples), math.sqrt(elements)
+    rounding = members * fixed_point_of(settings).step * root
+    if not settings.shares_noise:
+        return _PADDED * (_bound_sum(settings, num_examples, elements) + rounding)
+    moved = sum(weight_of(settings, each) for each in num_examples) * settings.guarantee.update_bound(settings.train)
+    noise = share_sd(settings) * math.sqrt(members) * (root + math.sqrt(2 * _FALSE_ALARM_BITS * math.log(2)))
+    return _PADDED * (moved + noise + rounding)
+
+
+def masked_bound(settings: FederationSettings, num_examples: int, elements: int) -> float:
+    """Return the bound on the L2 norm of so many elements of a client's difference, if it has all of its noise."""
+    assert settings.guarantee is not None, "only a federation with a guarantee bounds its updates"
+    return settings.guarantee.masked_bound(settings.train, settings.rounds, num_examples, elements)
+
+
+def _bound_sum(settings: FederationSettings, num_examples: Sequence[int], elements: int) -> float:
+    return math.fsum(weight_of(settings, each) * masked_bound(settings, each, elements) for each in num_examples)
+
+
+def share_sd(settings: FederationSettings) -> float:
+    """Return σ = zΔ/√h, the sd of the noise that each client adds to its x_k. Any h clients add enough together."""
+    return noise_sd(settings, 1) / math.sqrt(noises(settings))
+
+
+def noises(settings: FederationSettings) -> int:
+    """Return h, the fewest honest clients whose noise is in any sum that can be read."""
+    clients, quorum = len(settings.client), settings.round.quorum
+    secure = secure_aggregation(settings)
+    return honest_noises(clients, quorum, secure.colluding, threshold(settings))
+
+
+def threshold(settings: FederationSettings) -> int:
+    """Return t, how many clients together can remove the masks."""
+    return secure_aggregation(settings).best_threshold(len(settings.client), settings.round.quorum)
+
+
+def weight_of(settings: FederationSettings, num_examples: int) -> int:
+    """Return the integer weight by which a client's difference is multiplied."""
+    return 1 if getattr(settings.strategy, "weights", None) == "uniform" else num_examples
+
+
+def secure_aggregation(settings: FederationSettings) -> SecureAggregation:
+    """Return the `[secure_aggregation]` section, which must exist."""
+    assert settings.secure_aggregation is not None, "only a federation with secure aggregation masks its updates"
+    return settings.secure_aggregation
+
+
+def masked_tensors(
+    settings: FederationSettings, model: WeightFile, planned: SumRound | None = None
+) -> dict[str, Tensor]:
+    """Return the tensors of a masked update by name: the words, each client's sealed shares, and the commitments."""
+    clients, words = len(settings.client), sum(tensor.count for tensor in model.layout.floating)
+    expected = {
+        "masked": ("U64", (planned.size,)) if planned else (fixed_point_of(settings).dtype, (words,)),
+        "commit": ("U8", (clients + 1, clients + 1, HASH_BYTES)),
+        "sealed": ("U8", (clients, SHARE_BYTES * (clients + 1) + SEAL_BYTES)),
+    }
+    return {name: Tensor(name, dtype, shape, 0, 0) for name, (dtype, shape) in expected.items()}

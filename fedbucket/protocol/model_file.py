@@ -1,0 +1,63 @@
+"""The global model of a table learner as a safetensors file. It is complete: scoring needs nothing else."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.privacy.statement import privacy_statement
+from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.sums import State
+from fedbucket.protocol.weights import layout
+
+SUM_DIGEST = "sum_sha256"  # metadata: of the last round's total, as little-endian float64
+TABLE = "table"  # metadata: the agreed schema, as JSON
+PRIVACY = "privacy"  # metadata: the privacy statement
+PERSONALIZED = "personalized"  # metadata: the client to whose rows the model was adapted, without noise
+
+# The stored phrase is part of the format: a repeated `start` must produce model 0 to the byte, in any version.
+_STORED_PHRASE, _SHOWN_PHRASE = "if masks fail", "if secure aggregation fails"
+
+
+@dataclass(frozen=True)
+class TableModelFile:
+    """The content of such a file.
+
+    Attributes:
+        table: the agreed schema, with the class names.
+        state: the tensors.
+        privacy: the privacy statement.
+        is_personalized: whether one client adapted it. It then has no evaluation.
+        has_moved: whether any round changed the weights, for a model that does not record that itself.
+        personalized_for: the client that adapted it.
+    """
+
+    table: Table
+    state: State
+    privacy: str
+    is_personalized: bool = False
+    has_moved: bool = True
+    personalized_for: str | None = None
+
+
+def model_file(settings: FederationSettings, state: State, metadata: Mapping[str, str]) -> bytes:
+    """Return the file with the tensors `state`, the protocol's `metadata`, the schema and the privacy statement."""
+    assert settings.table is not None, "only a table model has such a file"
+    statement = str(privacy_statement(settings)).replace(_SHOWN_PHRASE, _STORED_PHRASE)
+    described = {TABLE: settings.table.to_bytes().decode(), PRIVACY: statement}
+    return layout.dump(state, {**described, **metadata})
+
+
+def read_model_file(data: bytes, source: str) -> TableModelFile | None:
+    """Return the content of a model file; None for one without a schema, such as a PyTorch task's.
+
+    Raises:
+        InvalidTensorFile, InvalidDocument: the file is damaged.
+    """
+    metadata = layout.layout_of(data).metadata
+    if TABLE not in metadata:
+        return None
+    table = Table.from_bytes(metadata[TABLE].encode(), source)
+    if mistakes := list(table.contradictions()):
+        raise InvalidTensorFile(f"{source}: its schema is not valid: {'; '.join(mistakes)}")
+    privacy, client = metadata.get(PRIVACY, "").replace(_STORED_PHRASE, _SHOWN_PHRASE), metadata.get(PERSONALIZED)
+    return TableModelFile(table, layout.load(data), privacy, client is not None, personalized_for=client)

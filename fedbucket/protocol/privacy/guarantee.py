@@ -1,0 +1,120 @@
+"""The text of a privacy guarantee, and the Gaussian noise that meets it, computed with `math` alone.
+
+A Gaussian release with noise multiplier z (sd = zΔ per coordinate, Δ the L2 sensitivity) is μ-GDP with μ = 1/z, and a
+sequence of them, chosen adaptively or not, is exactly √(Σ 1/z²)-GDP (Dong, Roth, Su, "Gaussian Differential Privacy",
+2019, corollary 3.3). Its privacy curve is
+
+    δ(ε) = Φ(μ/2 − ε/μ) − e^ε Φ(−μ/2 − ε/μ)        (ibid. corollary 2.13; Balle and Wang, ICML 2018, theorem 8)
+
+Both sides need these numbers: a client for its noise, and the parent for weighting noised updates. They need no
+library, so the parent's functions and commands load none.
+"""
+
+import math
+from collections.abc import Callable
+from functools import lru_cache
+
+from fedbucket.protocol.privacy.checks import count, inside_unit_interval, non_negative, positive
+
+# The supported range of ε; outside it, rounding could exceed the target, and neither extreme is useful.
+_TARGETS = (1e-3, 1e12)
+_LOG_ZERO = -800.0  # e^−800 is below every positive float64
+_FAR_OUT = -35.0  # below this, erfc nears underflow, and the asymptotic series is accurate to the last bits
+_HALVINGS = 2000  # more steps than any bisection of float64 needs
+
+
+def in_words(unit: str, adjacency: str, delta: float) -> str:
+    """Return the text that accompanies every printed ε: its unit, its adjacency and its δ."""
+    return f"unit: one {unit}, {adjacency}; δ = {delta:g}"
+
+
+def if_masks_fail(epsilon: float | None, words: str) -> str:
+    """Return the clause that follows a printed ε if clients share their noise: the ε under one client's share.
+
+    Args:
+        epsilon: None if no noise is shared, which gives an empty clause.
+        words: its unit, adjacency and δ, as `in_words` returns them.
+    """
+    return "" if epsilon is None else f"; if secure aggregation fails, ε = {epsilon:.4g} ({words})"
+
+
+def gaussian_delta(mu: float, epsilon: float) -> float:
+    """Return δ(ε) of μ-GDP; raises ValueError unless μ > 0 and ε ≥ 0 are finite."""
+    return math.exp(_log_delta(positive("mu", mu), non_negative("epsilon", epsilon)))
+
+
+@lru_cache(maxsize=4096)  # every charge repeats the same few calls, each of about fifty steps
+def gaussian_epsilon(mu: float, delta: float) -> float:
+    """Return the smallest ε ≥ 0 at which μ-GDP is (ε, δ)-DP; raises ValueError unless μ > 0 is finite and 0 < δ < 1."""
+    log_delta = math.log(inside_unit_interval("delta", delta))
+    if _log_delta(positive("mu", mu), 0.0) <= log_delta:
+        return 0.0
+    tail = math.sqrt(-2 * log_delta)  # Φ(−tail) ≤ δ, so that ε = μ²/2 + μ·tail is enough
+    return _bisect(lambda epsilon: _log_delta(mu, epsilon) > log_delta, 0.0, mu * mu / 2 + mu * tail)
+
+
+@lru_cache(maxsize=256)
+def gaussian_mu(epsilon: float, delta: float) -> float:
+    """Return the largest μ at which μ-GDP is (ε, δ)-DP: Balle and Wang's analytic calibration (ICML 2018, algorithm 1).
+
+    Raises:
+        ValueError: ε is not a number from 0.001 to 1e12, or δ is not inside (0, 1).
+    """
+    if not _TARGETS[0] <= positive("epsilon", epsilon) <= _TARGETS[1]:
+        raise ValueError(f"epsilon: expected a number from {_TARGETS[0]:g} to {_TARGETS[1]:g}, got {epsilon!r}")
+    log_delta = math.log(inside_unit_interval("delta", delta))
+    tail = math.sqrt(-2 * log_delta)
+    lower = 2 * epsilon / (tail + math.sqrt(tail * tail + 2 * epsilon))  # ε = μ²/2 + μ·tail
+    upper = 2 * lower
+    while _log_delta(upper, epsilon) < log_delta:
+        upper *= 2
+    return _bisect(lambda mu: _log_delta(mu, epsilon) < log_delta, lower, upper)
+
+
+def release_multiplier(mu: float, rounds: int, metric_multiplier: float | None = None) -> float:
+    """Return the z at which `rounds` Gaussian releases together are μ-GDP.
+
+    Args:
+        metric_multiplier: the z of a metric that each round also releases; None if no metric is noised. It takes its
+            part of μ², which is exact because the μ² of Gaussian releases add up.
+
+    Raises:
+        ValueError: the metrics alone would use all of μ, or a number is out of range.
+    """
+    alone = math.sqrt(count("rounds", rounds)) / positive("mu", mu)
+    if metric_multiplier is None:
+        return alone
+    room = (1 / alone) ** 2 - (1 / metric_multiplier) ** 2
+    if room <= 0:
+        raise ValueError(
+            f"metrics.noise_multiplier: {rounds} metrics at {metric_multiplier:g} cost more than the whole of "
+            f"privacy.epsilon; expected more than {alone:.3g}"
+        )
+    return 1 / math.sqrt(room)
+
+
+def _log_delta(mu: float, epsilon: float) -> float:
+    log_above = _log_normal(mu / 2 - epsilon / mu)
+    log_ratio = epsilon + _log_normal(-mu / 2 - epsilon / mu) - log_above
+    return log_above + math.log(-math.expm1(log_ratio)) if log_ratio < 0 else _LOG_ZERO
+
+
+def _log_normal(value: float) -> float:
+    """Return log Φ(value), Φ the distribution function of the standard normal."""
+    if value > 0:
+        return math.log1p(-math.erfc(value / math.sqrt(2)) / 2)
+    if value > _FAR_OUT:
+        return math.log(math.erfc(-value / math.sqrt(2)) / 2)
+    square = value * value  # Abramowitz and Stegun, 26.2.12
+    series = (((105 / square - 15) / square + 3) / square - 1) / square
+    return -square / 2 - math.log(-value) - math.log(2 * math.pi) / 2 + math.log1p(series)
+
+
+def _bisect(below: Callable[[float], bool], lower: float, upper: float) -> float:
+    """Return the largest float64 in [lower, upper] for which `below` holds. It must hold up to a threshold."""
+    for _ in range(_HALVINGS):
+        middle = lower + (upper - lower) / 2
+        if not lower < middle < upper:
+            break
+        lower, upper = (middle, upper) if below(middle) else (lower, middle)
+    return lower

@@ -1,0 +1,74 @@
+"""The ε that a federation guarantees, as every party prints it. If clients share their noise, there are two."""
+
+import math
+from typing import NamedTuple
+
+from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu, if_masks_fail, release_multiplier
+from fedbucket.protocol.settings import FederationSettings, Guarantee
+from fedbucket.protocol.settings.sampling import find_sampled_privacy
+
+
+class TotalEpsilon(NamedTuple):
+    """What all rounds of one study cost a client, at one δ. `if_masks_fail` is None unless noise is shared."""
+
+    epsilon: float
+    if_masks_fail: float | None
+    delta: float
+
+
+def promise(settings: FederationSettings) -> str | None:
+    """Return the ε of all rounds, and the ε if secure aggregation fails, as text; None for a federation without DP."""
+    if (guarantee := settings.guarantee) is None:
+        return None
+    alone = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
+    return f"ε = {guarantee.epsilon:g} ({guarantee.in_words}){alone}"
+
+
+def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
+    """Return the ε of all rounds under only the client's own share of the noise; None if no noise is shared.
+
+    h shares together have the noise multiplier z, and a single one has z/√h. The noise of a metric is never shared.
+    """
+    guarantee, metric = settings.guarantee, settings.metrics.noise_multiplier
+    if guarantee is None or not settings.shares_noise:
+        return None
+    sampled = find_sampled_privacy(settings)
+    if sampled is not None:
+        return sampled.epsilon_if_masks_fail
+    if settings.uses_sums:  # the shares of all rounds add up to μ²
+        return gaussian_epsilon(
+            math.sqrt(noises(settings)) * gaussian_mu(guarantee.epsilon, guarantee.delta), guarantee.delta
+        )
+    multiplier = release_multiplier(gaussian_mu(guarantee.epsilon, guarantee.delta), settings.rounds, metric)
+    squares = noises(settings) / multiplier**2 + (1 / metric**2 if metric else 0.0)
+    return gaussian_epsilon(math.sqrt(settings.rounds * squares), guarantee.delta)
+
+
+def can_cost_both_totals(settings: FederationSettings) -> bool:
+    """Return whether a row that arrives, or gets its outcome, during a private study can be in both kinds of sums.
+
+    That holds for the hold-out rules before "secret": if the fitting rounds count left-out rows at full weight, or if
+    a row's set depends on how many identical rows there are.
+    """
+    table = settings.table
+    if settings.guarantee is None or table is None or not table.uses_sums or table.holdout == "secret":
+        return False
+    is_evaluated = table.holds_out_rows and not table.entry.is_report
+    return is_evaluated and (table.method > 1 or table.divides_identical_rows)
+
+
+def epsilon_of_both_totals(guarantee: Guarantee) -> float:
+    """Return the ε of a unit that is in both the training and the evaluation sums. Each total is μ-GDP."""
+    return gaussian_epsilon(math.sqrt(2) * gaussian_mu(guarantee.epsilon, guarantee.delta), guarantee.delta)
+
+
+def state_total_epsilon(settings: FederationSettings) -> TotalEpsilon | None:
+    """Return a study's cost at its own δ, with both totals of an outdated hold-out rule; None without DP."""
+    guarantee = settings.guarantee
+    if guarantee is None:
+        return None
+    if can_cost_both_totals(settings):
+        guarantee = guarantee.model_copy(update={"epsilon": epsilon_of_both_totals(guarantee)})
+    unmasked = epsilon_if_masks_fail(settings.model_copy(update={"privacy": guarantee}))
+    return TotalEpsilon(guarantee.epsilon, unmasked, guarantee.delta)

@@ -1,0 +1,180 @@
+"""The privacy loss of Poisson-sampled Gaussian steps, and the noise that meets a given ε.
+
+Such steps have no closed form, so dp-accounting composes their privacy loss distributions (PLDs) numerically, with
+pessimistic rounding. It is always called with add-or-remove adjacency: z already includes the sensitivity, which its
+replace-one mode would double again. The parent's functions never run the accountant.
+"""
+
+import math
+from collections.abc import Callable
+from functools import lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fedbucket.protocol.privacy.checks import probability
+from fedbucket.protocol.privacy.guarantee import gaussian_mu, release_multiplier
+
+if TYPE_CHECKING:
+    from dp_accounting.pld.privacy_loss_distribution import PrivacyLossDistribution
+
+SAFETY_FACTOR = 1 + 1e-9  # safety factor on the noise, so that rounding never takes ε above the target
+_INTERVALS = (1e-3, 3e-4, 1e-4)  # discretisations of the privacy loss; the last is dp-accounting's default
+# An interval of this share of a step's loss adds 0.01 % to ε. The excess grows with the square of the interval.
+_SHARE_OF_LOSS = 0.028
+_TOLERANCE = 1.001  # relative precision of a sampled step's z; about 0.2 % of ε
+# Bound on the probability that a step samples more examples than it has slots (`client.privacy.secret_slots`).
+OVERFLOW = 1e-12
+_SMALLEST_MULTIPLIER, _LARGEST_MULTIPLIER = 0.2, 1e6  # the size of a PLD grows as 1/z²
+_COARSE_INTERVAL = 1e-2  # for the weak noise of a single client, whose losses are large
+_INTERVAL_PER_PRECISION = 4e-4  # times 1/z²: keeps a step's PLD to a few thousand points, however small z is
+
+
+def calibrate_multiplier(epsilon: float, delta: float, rounds: int) -> float:
+    """Return the smallest z at which `rounds` Gaussian releases together are (ε, δ)-DP.
+
+    Raises:
+        ValueError: ε is not a number from 0.001 to 1e12, δ is not inside (0, 1), or `rounds` is below 1.
+    """
+    return release_multiplier(gaussian_mu(epsilon, delta) / SAFETY_FACTOR, rounds)
+
+
+def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float, steps: int) -> float:
+    """Return a z at which `steps` Poisson-sampled steps are (ε, δ)-DP, at most 0.1 % above the smallest such z.
+
+    The function bisects with the accountant that a ledger uses, first at a coarse discretisation and then at the one
+    that a ledger takes, so that the two agree. It starts at the central-limit approximation, μ = √steps·`_step_loss`
+    (Bu, Dong, Long, Su, "Deep Learning with Gaussian Differential Privacy", 2020). It never returns less than 0.2.
+
+    Raises:
+        ValueError: a number is out of range, or ε is too small for the accountant to certify over so many steps.
+    """
+    if sampling_probability == 1:
+        return calibrate_multiplier(epsilon, delta, steps)
+    relative_mu = 1 / (
+        calibrate_multiplier(epsilon, delta, steps) * probability("sampling_probability", sampling_probability)
+    )
+    multiplier = max(1 / math.sqrt(math.log1p(relative_mu**2)), _SMALLEST_MULTIPLIER)
+    for interval, stride in ((_INTERVALS[0], 1.05), (None, _TOLERANCE)):
+
+        def sound(multiplier: float, interval: float | None = interval) -> bool:
+            return pld_epsilon(0.0, ((sampling_probability, multiplier, steps),), delta, interval) <= epsilon
+
+        multiplier = _smallest(sound, multiplier, stride)
+    if multiplier == _LARGEST_MULTIPLIER:
+        raise ValueError(f"epsilon: expected a value that the accountant can reach in {steps} steps, got {epsilon!r}")
+    return multiplier
+
+
+def _smallest(sound: Callable[[float], bool], guess: float, stride: float) -> float:
+    # `sound` holds above some threshold. Bracket the threshold with growing strides from the guess, then bisect.
+    if sound(guess):
+        upper = guess
+        while upper > _SMALLEST_MULTIPLIER and sound(lower := max(upper / stride, _SMALLEST_MULTIPLIER)):
+            upper, stride = lower, stride**2
+        if upper == _SMALLEST_MULTIPLIER:
+            return upper
+    else:
+        lower = guess
+        while not sound(upper := min(lower * stride, _LARGEST_MULTIPLIER)):
+            if upper == _LARGEST_MULTIPLIER:
+                return upper
+            lower, stride = upper, stride**2
+    while upper / lower > _TOLERANCE:
+        middle = math.sqrt(lower * upper)
+        lower, upper = (lower, middle) if sound(middle) else (middle, upper)
+    return upper
+
+
+def _step_loss(sampling_probability: float, noise_multiplier: float) -> float:
+    """Return the standard deviation of a sampled step's privacy loss."""
+    return sampling_probability * math.sqrt(math.expm1(min(noise_multiplier**-2, 700.0)))  # exp overflows above 700
+
+
+def choose_coarse_interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -> float:
+    """Return a discretisation interval for steps with one client's share of the noise. Any interval rounds ε up.
+
+    Args:
+        mu: μ of the Gaussian releases that are composed with the steps; 0 for none.
+        sampled: the sampling probability, the noise multiplier and the number of each kind of step.
+    """
+    smallest_loss = min(_step_loss(rate, multiplier) for rate, multiplier, _ in sampled)
+    smallest_multiplier = min(multiplier for _, multiplier, _ in sampled)
+    accurate = min(_SHARE_OF_LOSS * smallest_loss, _SHARE_OF_LOSS * (mu or math.inf), _COARSE_INTERVAL)
+    affordable = _INTERVAL_PER_PRECISION / smallest_multiplier**2
+    return max(accurate, affordable)
+
+
+def _interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -> float:
+    """Return the coarsest discretisation interval that adds little to ε.
+
+    It must not depend on the number of steps, or an additional step could lower ε.
+    """
+    least = min(_step_loss(rate, multiplier) for rate, multiplier, _ in sampled)
+    needed = _SHARE_OF_LOSS * min(least, mu or math.inf)
+    return next((each for each in _INTERVALS if each <= needed), _INTERVALS[-1])
+
+
+@lru_cache(maxsize=4096)  # a call takes up to a second, and all clients repeat the same calls in each round
+def pld_epsilon(
+    mu: float, sampled: tuple[tuple[float, float, int], ...], delta: float, interval: float | None = None
+) -> float:
+    """Return the ε of Gaussian releases and sampled steps together. See `choose_coarse_interval` for the arguments."""
+    interval = interval or _interval(mu, sampled)
+    question = f"{mu!r} {sampled!r} {delta!r} {interval!r}"
+    if (known := _file_cache.find(question)) is None:
+        known = _composed(mu, sampled, delta, interval)
+        _file_cache.add(question, known)
+    return known
+
+
+class _FileCache:
+    """A cache of accountant results that the processes of one run share: a file with one appended line per query."""
+
+    def __init__(self) -> None:
+        self.path: Path | None = None
+
+    def find(self, question: str) -> float | None:
+        if self.path is None or not self.path.exists():
+            return None
+        answers = (line.rpartition("\t") for line in self.path.read_text("utf-8").splitlines(keepends=True))
+        return next((float(value) for asked, _, value in answers if asked == question and value.endswith("\n")), None)
+
+    def add(self, question: str, value: float) -> None:
+        if self.path is not None and self.path.parent.is_dir():  # the run folder may have been removed already
+            with self.path.open("a", encoding="utf-8") as file:
+                file.write(f"{question}\t{value!r}\n")
+
+
+_file_cache = _FileCache()
+
+
+def share_accountant_cache(path: Path | None) -> None:
+    """Cache the accountant's results in `path`, shared with other processes on this machine. None ends that."""
+    _file_cache.path = path
+
+
+def _composed(mu: float, sampled: tuple[tuple[float, float, int], ...], delta: float, interval: float) -> float:
+    """Return the ε of dp-accounting's PLDAccountant, but build each step's distribution only once for all rounds."""
+    if (left := delta - OVERFLOW * sum(steps for _, _, steps in sampled)) <= 0:
+        return math.inf
+    from dp_accounting.pld import privacy_loss_distribution  # imported lazily: it takes a second
+
+    total = privacy_loss_distribution.identity(value_discretization_interval=interval)
+    if mu:
+        total = total.compose(_loss_distribution(1 / mu, 1.0, interval))
+    for rate, multiplier, steps in sampled:
+        total = total.compose(_loss_distribution(multiplier, rate, interval).self_compose(steps))
+    return float(total.get_epsilon_for_delta(left))
+
+
+@lru_cache(maxsize=8)  # several megabytes each
+def _loss_distribution(multiplier: float, rate: float, interval: float) -> "PrivacyLossDistribution":
+    import dp_accounting
+    from dp_accounting.pld import privacy_loss_distribution
+
+    return privacy_loss_distribution.from_gaussian_mechanism(
+        standard_deviation=multiplier,
+        value_discretization_interval=interval,
+        sampling_prob=rate,
+        neighboring_relation=dp_accounting.NeighboringRelation.ADD_OR_REMOVE_ONE,
+    )

@@ -1,0 +1,123 @@
+"""The privacy statement of a federation: the guarantee, and what lies outside it. Every output takes it from here."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_of_both_totals, promise
+from fedbucket.protocol.settings import FederationSettings, Guarantee, Table
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+
+NO_PRIVACY = "Differential privacy is off: updates and models can leak training data."
+EXACT_SUMS = (
+    "Clients send exact sums over their rows. Exact sums can disclose individuals: in a small group, or by the "
+    "difference between two studies."
+)
+NOT_NOISED = "These results come from your own rows, without noise, and are not covered by ε: keep them private."
+SCRATCH_LEDGERS = (
+    "This was charged to scratch ledgers in its own folder, not to the clients' real budgets. All runs on the same "
+    "data add up."
+)
+ALWAYS_OUTSIDE = (
+    ("Timing", "when each client answers; faster polling shows it more precisely"),
+    ("Drop-outs and withdrawals", "whether a client takes part in a round"),
+    ("Rejections and their reasons", "what the parent finds wrong with an update"),
+    (
+        "A client's refusals",
+        "it stops on a file that is plainly not as agreed, a failing task, dependent rows or too many examples",
+    ),
+    ("Settings chosen by trial", "earlier trials on the same data that no ledger charged"),
+)
+SCRIPT_DUTIES = (
+    "ε holds only if the script prepares each example by itself (no scaling by the site's own statistics, no "
+    "oversampling), never fails because of a value, and keeps the examples out of everything else that it publishes"
+)
+_SHOWN = 3  # column names in a sentence
+
+
+@dataclass(frozen=True)
+class Statement:
+    """A federation's privacy guarantee and its limits.
+
+    Attributes:
+        guarantee: ε with its unit and δ, and the ε if secure aggregation fails; or that there is no guarantee.
+        outside: what ε does not cover, as (subject, explanation); empty without a guarantee.
+    """
+
+    guarantee: str
+    outside: tuple[tuple[str, str], ...] = ()
+
+    def __str__(self) -> str:
+        subjects = list_subjects(dict(self.outside))
+        return f"{self.guarantee}. Not covered by ε: {subjects}." if subjects else self.guarantee
+
+
+def list_subjects(outside: Iterable[str]) -> str:
+    """Return the subjects that lie outside a guarantee as one phrase."""
+    return "; ".join(subject[0].lower() + subject[1:] for subject in outside)
+
+
+def privacy_statement(settings: FederationSettings) -> Statement:
+    """Return the statement of a federation."""
+    promised = promise(settings)
+    if promised is not None:
+        if settings.guarantee is not None and can_cost_both_totals(settings):
+            promised += (
+                f"; under its outdated hold-out rule (table.holdout), the true bound is ε = "
+                f"{epsilon_of_both_totals(settings.guarantee):.4g} for the same unit and δ"
+            )
+        return Statement(promised, tuple(_outside(settings)))
+    criteria = describe_criteria(settings.table.include) if settings.table else ""
+    return Statement(f"{NO_PRIVACY} Inclusion criteria: {criteria}." if criteria else NO_PRIVACY)
+
+
+def _outside(settings: FederationSettings) -> Iterator[tuple[str, str]]:
+    assert settings.guarantee is not None, "only a guarantee has exceptions"
+    if settings.table is not None:
+        yield from _outside_table(settings.table, settings.guarantee, can_cost_both_totals(settings))
+    else:
+        yield "Declared example counts", "they are part of the public settings"
+    if settings.is_external:
+        yield (
+            "A script's own failure or silence",
+            "fedbucket does not run it, so its data can decide whether it submits",
+        )
+    if settings.is_external and settings.protects_examples:
+        yield "A script that prepares one example from others, repeats it, or publishes it elsewhere", SCRIPT_DUTIES
+    if settings.metrics.share == "open":
+        yield "Metrics shared openly", "clients upload them without noise"
+    yield from ALWAYS_OUTSIDE
+
+
+def _outside_table(table: Table, guarantee: Guarantee, states_both_totals: bool) -> Iterator[tuple[str, str]]:
+    if names := table.learned:
+        shown = ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")
+        yield (
+            "Ranges and levels taken from data (table.learned)",
+            f"those of {shown} reveal rows, and one row can change how all others are encoded",
+        )
+    yield "The schema", "column names, kinds, categories, classes and declared counts are public by agreement"
+    if table.include:
+        yield f"The inclusion criteria ({describe_criteria(table.include)})", "they are public; ε covers who meets them"
+    if table.survival is not None:
+        yield "The time grid", "it is public by agreement, and `fedbucket new` proposes it from the follow-up times"
+    if table.uses_sums and table.holds_out_rows and not states_both_totals:
+        yield _describe_moved_rows(table, guarantee)
+    yield "Each site's file format", "its dialect is detected from the data, locally"
+    if guarantee.unit == "person":
+        yield "A person at several sites", "each site protects its own rows of that person, and their costs compose"
+    elif guarantee.unit == "example":
+        yield "Several rows of one person", "ε holds for one row, and grows with a person's number of rows"
+
+
+def _describe_moved_rows(table: Table, guarantee: Guarantee) -> tuple[str, str]:
+    """Return the condition under which one row can reach both the training and the held-out set."""
+    cost = (
+        f"a row can then be both trained on and held out, which costs up to ε = {epsilon_of_both_totals(guarantee):.4g}"
+    )
+    if table.divides_identical_rows:
+        return "A file that changes during the study", cost
+    if table.holdout == "secret" and table.person is None and table.encoder is None:
+        subject = "Rows corrected during the study, and a row that is erased while identical rows arrive or the reverse"
+        return subject, f"{cost}; other added and erased rows, and late outcomes, are covered"
+    cells = "Identifiers" if table.person else "Cells" if table.version == 1 else "Inputs"
+    return f"{cells} corrected during the study", f"{cost}; added and erased rows are covered"

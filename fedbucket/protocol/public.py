@@ -1,0 +1,147 @@
+"""Read a federation's public objects: its settings, its models and whether it has ended."""
+
+import json
+from collections.abc import Container, Iterable
+from functools import lru_cache
+
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import list_studies, read_opening
+from fedbucket.protocol.documents import find, sha256
+from fedbucket.protocol.errors import InvalidDocument, InvalidTensorFile
+from fedbucket.protocol.records import Rejection, RejectionCode
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.protocol.versions import explain_unreadable
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import WeightFile, open_weights
+from fedbucket.protocol.weights.layout import TensorCache
+
+FINAL = "final"  # model metadata: the reason why the run ends with this model
+BASE = "base"  # model metadata: the SHA-256 of the task's frozen weights, which are never uploaded
+BUFFERS = "buffers"  # model metadata: a JSON list of the tensors that a server optimizer only averages
+BEFORE = "before"  # model metadata, if rounds sample their clients: the SHA-256 of the previous model
+DISPUTED = "disputed"  # model metadata, with secure aggregation: the ids of the clients that its round excludes
+
+
+def read_settings(store: Store, federation: str) -> FederationSettings:
+    """Return the settings that the parent published; raises NotFound, InvalidDocument, UpgradeNeeded."""
+    key = str(keys.Settings(federation))
+    data = store.read(key)
+    try:
+        return _parsed(data, f"{key} in {store.url}")
+    except InvalidDocument as error:
+        explain_unreadable(store, federation, data, error)
+        raise
+
+
+@lru_cache(maxsize=16)  # settings never change, and parsing a roster of a thousand clients takes milliseconds
+def _parsed(data: bytes, source: str) -> FederationSettings:
+    return FederationSettings.from_bytes(data, source)
+
+
+def list_federations(store: Store) -> list[str]:
+    """Return the names of a parent bucket's stand-alone federations and of its consortiums' studies."""
+    names = []
+    for folder in store.folders():
+        if exists(store, str(keys.Settings(folder))):
+            names.append(folder)
+        else:
+            names += list_studies(store, folder)
+    return names
+
+
+def starting_clients(store: Store, settings: FederationSettings) -> list[str]:
+    """Return the clients with which the run started, sorted: the roster, without those that did not approve a study."""
+    if settings.study is None or settings.secure_aggregation is not None:
+        return settings.roster
+    return [client for client in settings.roster if client in read_opening(store, settings.name).ready]
+
+
+def newest_model(store: Store, federation: str) -> int | None:
+    """Return the number of the newest global model; None before the first."""
+    found = [keys.parse(info.key) for info in store.list(keys.models(federation))]
+    own = (key for key in found if isinstance(key, keys.Model) and key.federation == federation)
+    return max((key.round for key in own), default=None)
+
+
+def open_model(store: Store, federation: str, round_: int, alike: TensorCache | None = None) -> WeightFile:
+    """Return global model `round_`, pinned to its version; raises NotFound, InvalidTensorFile."""
+    return open_weights(store, str(keys.Model(federation, round_)), alike=alike)
+
+
+def participants(store: Store, settings: FederationSettings, round_: int) -> list[str]:
+    """Return the clients that a round asks for an update, sorted: all, or `round.sample` of them.
+
+    The sample consists of the clients with the smallest SHA-256 of "DIGEST/ROUND/CLIENT". DIGEST is that of the
+    previous model or, for round 0, of the settings, so anybody can compute the sample once the previous round has
+    opened. The metadata field `before` is the parent's claim, which `fedbucket verify` checks against the model.
+    """
+    clients = starting_clients(store, settings)
+    if (sample := settings.round.sample) is None:
+        return clients
+    model = open_model(store, settings.name, round_)
+    before = model.layout.metadata.get(BEFORE, "") if round_ else settings.sha256  # model 0 must not choose its clients
+    seed = f"{before}/{round_}"
+    return list(_drawn(tuple(client for client in clients if client not in disputed(model)), sample, seed))
+
+
+@lru_cache(maxsize=16)  # every client of a round makes the same call
+def _drawn(clients: tuple[str, ...], sample: int, seed: str) -> tuple[str, ...]:
+    by_hash = sorted(clients, key=lambda client: sha256(f"{seed}/{client}".encode()))
+    return tuple(sorted(by_hash[:sample]))
+
+
+def disputed(model: WeightFile) -> list[str]:
+    """Return the clients that take no part in the round of this model, after a dispute about masks."""
+    found = model.layout.metadata.get(DISPUTED)
+    return found.split(",") if found else []
+
+
+def name_buffers(settings: FederationSettings, names: Iterable[str]) -> dict[str, str]:
+    """Return the metadata by which model 0 exempts its floating buffers from the server optimizer, if there is one."""
+    listed = sorted(names)
+    return {BUFFERS: json.dumps(listed, ensure_ascii=False)} if listed and settings.strategy.keeps_state else {}
+
+
+def keep_stored_buffers(store: Store, key: str, model: bytes) -> bytes:
+    """Return an initial model with the buffers of the one at `key`, if that exists. Earlier versions listed fewer."""
+    metadata = dict(layout.layout_of(model).metadata)
+    if BUFFERS not in metadata or not exists(store, key):
+        return model
+    stored = open_weights(store, key).layout.metadata
+    if BUFFERS in stored:
+        metadata[BUFFERS] = stored[BUFFERS]
+    else:
+        del metadata[BUFFERS]
+    return layout.dump(layout.load(model), metadata)
+
+
+def read_buffers(model: WeightFile) -> frozenset[str]:
+    """Return the tensors that a server optimizer only averages; raises InvalidTensorFile."""
+    try:
+        return frozenset(map(str, json.loads(model.layout.metadata.get(BUFFERS, "[]"))))
+    except (ValueError, TypeError) as error:
+        raise InvalidTensorFile(f"{model.key}: metadata {BUFFERS!r}: expected a JSON list of names") from error
+
+
+def is_stopped(store: Store, federation: str) -> bool:
+    """Return whether the parent has requested a stop; the final model may not exist yet."""
+    return exists(store, str(keys.Stop(federation)))
+
+
+def masking_context(store: Store, settings: FederationSettings) -> str:
+    """Return the digest that masks are bound to. It covers the settings and every client's public key."""
+    return read_opening(store, settings.name).masking_context if settings.study else settings.sha256
+
+
+def read_rejections(store: Store, federation: str, client: str, skip: Container[int] = ()) -> dict[int, RejectionCode]:
+    """Return, by closed round, the code with which the client's update was rejected, except rounds in `skip`."""
+    listed = [keys.parse(info.key) for info in store.list(keys.Rejection.prefix(federation=federation, client=client))]
+    new = [key for key in listed if isinstance(key, keys.Rejection) and key.round not in skip]
+    notices = {key.round: find(store, str(key), Rejection) for key in new}
+    return {round_: notice.code for round_, notice in notices.items() if notice is not None}
+
+
+def final_reason(model: WeightFile) -> str | None:
+    """Return why the run ended with this model; None if it continues."""
+    return model.layout.metadata.get(FINAL)

@@ -1,0 +1,243 @@
+"""The private settings of one organisation: `client.toml`."""
+
+from collections import Counter
+from pathlib import PurePath
+from typing import Literal, Self
+
+from pydantic import Field, PrivateAttr, model_validator
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.privacy.guarantee import in_words
+from fedbucket.protocol.settings.dask import DaskSettings
+from fedbucket.protocol.settings.fields import (
+    ConsortiumName,
+    Count,
+    FederationName,
+    Identifier,
+    Positive,
+    Seconds,
+    Sha256,
+    Share,
+    StoreUrl,
+    Text,
+    WatchedUrl,
+    absent_unless_used,
+)
+from fedbucket.protocol.settings.file_format import FileFormat
+from fedbucket.protocol.settings.identity import Identity
+
+DEFAULT_TABLE = "default"
+"""The name of the table that `data`, `person`, `dataset`, `budget` and `file` describe."""
+
+
+class Budget(Document):
+    """The privacy budget of one data set, over all federations together."""
+
+    unit: Literal["example", "person", "client"]
+    adjacency: Literal["add-or-remove", "replace-one"]
+    epsilon: Positive
+    delta: Share
+
+    @property
+    def in_words(self) -> str:
+        """The text that accompanies every printed ε of the budget: its unit, its adjacency and its δ."""
+        return in_words(self.unit, self.adjacency, self.delta)
+
+
+class Agreement(Document):
+    """An organisation's consent to one federation. Settings outside it are refused, with the reason."""
+
+    federation: FederationName
+    task: str
+    """The path of the task module, deployed by the organisation itself."""
+    parent: StoreUrl | None = None
+    """The parent bucket. `fedbucket run` uses its own."""
+    key: Text | None = None
+    """The private key from `fedbucket keygen`, for secure aggregation: a path, or env:NAME for a variable."""
+    settings_sha256: Sha256 | None = None
+    """The SHA-256 of the settings that the client agrees to. Required unless the client is its own parent."""
+    mechanisms: tuple[str, ...] = ("none",)
+    max_epsilon: Positive | None = None
+    """The largest ε of the whole federation, at the δ of the budget; required for any mechanism but "none"."""
+    max_epsilon_if_masks_fail: Positive | None = Field(None, exclude_if=absent_unless_used)
+    """The largest ε that remains if secure aggregation fails and the parent sees this client's own updates, at the δ of
+    the budget. None accepts any, with a warning."""
+    max_rounds: Count | None = None
+    max_examples: Count | None = None
+    """The largest number of examples that the organisation will disclose."""
+    share_metrics: bool = False
+
+
+class Membership(Document):
+    """An organisation's membership of a consortium. `fedbucket join` writes it."""
+
+    name: ConsortiumName
+    id: Sha256
+    """The consortium's random id, from the invitation."""
+    parent: StoreUrl
+    """The parent bucket."""
+    relayed: bool = False
+    """Whether only the deployed functions can read the parent bucket. Commands then read the functions' copies."""
+    mechanisms: tuple[str, ...] | None = Field(None, exclude_if=absent_unless_used)
+    """The values of `privacy.mechanism` that a study may have. None accepts any, including "none"."""
+    max_epsilon_if_masks_fail: Positive | None = Field(None, exclude_if=absent_unless_used)
+    """As in an agreement, for each study whose members share their noise. None accepts any."""
+    default_table: Identifier | None = Field(None, exclude_if=absent_unless_used)
+    """The table that answers studies which name none. None selects `data`."""
+    tables: dict[Identifier, Identifier] = Field({}, exclude_if=lambda tables: not tables)
+    """By the name that a study gives, the table that answers it. `fedbucket offer` adds them."""
+
+
+class Torchrun(Document):
+    """`[torchrun]`: how the ranks of `fedbucket client job` connect."""
+
+    trusted_network: bool = False
+    """Whether ranks may be on several machines. Their traffic has no noise and no encryption."""
+    timeout: Count = 3600
+    """Seconds that rank 0 waits for another rank before the round fails."""
+
+
+class NamedTable(Document):
+    """A further table or image collection. Its settings mean the same as those of the default table."""
+
+    data: str
+    person: Text | None = None
+    dataset: Identifier | None = None
+    """The name of its ledger. None shares that of the default table; another one declares its persons disjoint."""
+    budget: Budget | None = None
+    """The budget of a ledger of its own."""
+    file: FileFormat | None = None
+
+
+class ClientSettings(Document):
+    """One organisation's own settings."""
+
+    id: Identifier
+    data: str
+    """Passed to the task's data(source, split). A path is relative to the folder of the settings."""
+    state: StoreUrl | None = None
+    """The bucket for private state (ledger, releases, checkpoints), which the parent cannot access.
+
+    `fedbucket run` uses its own.
+    """
+    inbox: WatchedUrl | None = None
+    """The organisation's bucket for tickets, if it has one. `fedbucket run` uses its own."""
+    time_limit: Seconds = 540
+    """Seconds that a function may run. While one call trains, other calls wait that long before they train the same
+    round."""
+    timer_limit: Seconds | None = None
+    """Seconds that the timer's function may run; None for `time_limit`."""
+    dataset: Identifier = "data"
+    """The name of the privacy ledger. A data set has one ledger for all federations."""
+    budget: Budget | None = None
+    """The total privacy budget of the data set. Without it, only the mechanism "none" can train."""
+    device: str = "cpu"
+    micro_batch: Count | None = None
+    """How many examples' gradients are in memory at a time. It does not change the results.
+
+    None selects 64, or up to 1024 for a small model of linear layers.
+    """
+    torchrun: Torchrun | None = Field(None, exclude_if=absent_unless_used)
+    min_rows: Count | None = Field(None, exclude_if=absent_unless_used)
+    """Without differential privacy, the fewest persons, or else rows, over which a table model's exact sum is sent."""
+    person: Text | None = Field(None, exclude_if=absent_unless_used)
+    """The column that identifies a person. Those of the tables of one ledger identify the same persons."""
+    tables: dict[Identifier, NamedTable] = Field({}, exclude_if=lambda tables: not tables)
+    """The organisation's further tables, by its own names for them."""
+    file: FileFormat | None = Field(None, exclude_if=absent_unless_used)
+    """How the site's table is written."""
+    encoder: str | None = Field(None, exclude_if=absent_unless_used)
+    """A folder, relative to the settings, or a bucket's prefix with the study's encoder, in place of the Hub."""
+    scratch: Text | None = Field(None, exclude_if=absent_unless_used)
+    """The absolute path of a folder for a large table's blocks. None selects $FEDBUCKET_SCRATCH, or else $TMPDIR."""
+    dask: DaskSettings | None = Field(None, exclude_if=absent_unless_used)
+    """The workers that sum these blocks. None sums them in the client."""
+    agreement: tuple[Agreement, ...] = ()
+    consortium: tuple[Membership, ...] = Field((), exclude_if=lambda memberships: not memberships)
+    approvals: StoreUrl | None = Field(None, exclude_if=absent_unless_used)
+    """The bucket in which people approve studies. Functions may only read it."""
+    masking_keys: StoreUrl | None = Field(None, exclude_if=absent_unless_used)
+    """The bucket for the masking keys of studies, without versions, retention or backups."""
+    identity: tuple[Identity, ...] = ()
+    """The identities with which the client's functions access a parent bucket in another cloud."""
+
+    _table_name: str = PrivateAttr(DEFAULT_TABLE)
+
+    @model_validator(mode="after")
+    def _check_scratch(self) -> Self:
+        if self.scratch is not None and not PurePath(self.scratch).is_absolute():
+            raise ValueError(f"scratch: expected the absolute path of a folder, got {self.scratch!r}")
+        return self
+
+    @model_validator(mode="after")
+    def _check_tables(self) -> Self:
+        if DEFAULT_TABLE in self.tables:
+            raise ValueError(f"tables.{DEFAULT_TABLE}: that name stands for `data`: choose another")
+        tables = self.list_tables()
+        for name, table in self.tables.items():
+            if table.budget not in (None, tables[name].budget):
+                raise ValueError(
+                    f"tables.{name}.budget: its ledger {tables[name].dataset!r} is shared, and has one budget: leave "
+                    "it out, or set `dataset` if its persons are in no other table"
+                )
+        for membership in self.consortium:
+            if unknown := {membership.default_table or DEFAULT_TABLE, *membership.tables.values()} - tables.keys():
+                raise ValueError(
+                    f"consortium {membership.name}: names the table {min(unknown)!r}, which is not in [tables]"
+                )
+        return self
+
+    @property
+    def table_name(self) -> str:
+        """The name of the table that `data` is; see `with_table`."""
+        return self._table_name
+
+    def list_tables(self) -> dict[str, NamedTable]:
+        """Return all tables by name, the default one first, each with the name and the budget of its ledger."""
+        default = NamedTable(
+            data=self.data, person=self.person, dataset=self.dataset, budget=self.budget, file=self.file
+        )
+        tables = {DEFAULT_TABLE: default} | self.tables
+        shared = tables[DEFAULT_TABLE]
+        budgets = {None: shared.budget, shared.dataset: shared.budget}
+        for table in tables.values():
+            if table.budget is not None:
+                budgets.setdefault(table.dataset, table.budget)
+        return {
+            name: table.model_copy(
+                update={"dataset": table.dataset or shared.dataset, "budget": budgets.get(table.dataset)}
+            )
+            for name, table in tables.items()
+        }
+
+    def with_table(self, name: str) -> Self:
+        """Return the settings as if that table were the default one, for code that reads one table.
+
+        The result still lists all tables, so another one can be selected from it. It is not meant to be stored.
+        """
+        if name == self._table_name:
+            return self
+        tables = self.list_tables()
+        selected = self.model_copy(update=dict(tables[name]) | {"tables": tables})
+        selected._table_name = name
+        return selected
+
+    @model_validator(mode="after")
+    def _agrees_once(self) -> Self:
+        names = Counter(agreement.federation for agreement in self.agreement)
+        if twice := [name for name, count in names.items() if count > 1]:
+            raise ValueError(f"agreement: expected one per federation, got several for {', '.join(twice)}")
+        if len({membership.name for membership in self.consortium}) < len(self.consortium):
+            raise ValueError("consortium: expected every name once")
+        if studies := [name for name in names if consortium_of(name)]:
+            raise ValueError(f"agreement: {studies[0]} is a study of a consortium: use `fedbucket approve` instead")
+        return self
+
+    def membership_of(self, consortium: str | None) -> Membership | None:
+        """Return the membership of `consortium`; None if the client has not joined it."""
+        return next((membership for membership in self.consortium if membership.name == consortium), None)
+
+    def agreement_on(self, federation: str) -> Agreement | None:
+        """Return the agreement on `federation`; None if there is none."""
+        return next((agreement for agreement in self.agreement if agreement.federation == federation), None)

@@ -1,0 +1,30 @@
+"""Address settings by dotted paths, and compare the settings of two federations."""
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from fedbucket.protocol.settings.federation import FederationSettings
+
+
+def differences(these: FederationSettings, others: FederationSettings) -> list[str]:
+    """Return a line for each setting that differs: what it is in `these`, and in `others`."""
+    here, there = (by_path(json.loads(settings.to_bytes())) for settings in (these, others))
+    names = sorted(name for name in {*here, *there} if here.get(name) != there.get(name))
+    return [f"{name}: {json.dumps(here.get(name))} here, {json.dumps(there.get(name))} there" for name in names]
+
+
+def by_path(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return each setting of a federation's JSON by its path: train.learning_rate, client.hospital-a.examples."""
+    return dict(_flat(settings))
+
+
+def _flat(value: Any, name: str = "") -> Iterator[tuple[str, Any]]:
+    if isinstance(value, dict):
+        for key, inner in value.items():
+            yield from _flat(inner, f"{name}.{key}".lstrip("."))
+    elif name == "client":
+        for entry in value:
+            yield from _flat(entry, f"client.{entry['id']}")
+    else:
+        yield name, value

@@ -1,0 +1,33 @@
+"""The rules of `trainer = "external"`, where each client answers the rounds from its own script."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.settings.federation import FederationSettings
+
+EXTERNAL = "external"
+"""The value of `trainer`, and of `task` in an agreement on such a federation."""
+INITIAL_WEIGHTS = "initial.safetensors"
+"""The file beside federation.toml from which such a federation starts."""
+
+
+def list_external_conflicts(settings: "FederationSettings") -> Iterator[str]:
+    """Yield the settings that cannot hold without control of the training."""
+    trainer = f'trainer = "{EXTERNAL}"'
+    if settings.protects_persons:
+        yield (
+            f'privacy.unit: {trainer} protects one "example" or one "client". To protect a person, make one example '
+            "of each person's rows"
+        )
+    if settings.protects_examples and settings.privacy.mechanism != "dp-sgd" and settings.train.local_epochs > 1:
+        yield f'train.local_epochs: {trainer} with unit "example" takes one step per round: expected 1'
+    if settings.table is not None:
+        yield f"table: {trainer} reads no table: remove one of the two"
+    if settings.study is not None and settings.study.task_sha256 is not None:
+        yield f"study.task_sha256: {trainer} runs no task: leave out --task"
+    if settings.metrics.share == "noised":
+        yield (
+            f"metrics.share: with {trainer}, nothing bounds the effect of one example on a script's metrics, so noise "
+            'cannot protect it: expected "none" or "open"'
+        )

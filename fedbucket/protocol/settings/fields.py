@@ -1,0 +1,89 @@
+"""Validated types for settings: identifiers, URLs, keys, durations and numeric ranges."""
+
+import re
+from typing import Annotated, Any
+
+from pydantic import AfterValidator, BeforeValidator, Field
+
+from fedbucket.protocol.keys import ACCOUNT, FEDERATION, FEDERATION_OR_STUDY, IDENTIFIER
+from fedbucket.protocol.stores import urls
+from fedbucket.protocol.visible import is_visible
+
+# Points of X25519 that give the same secret with every private key (RFC 7748, section 6.1).
+_LOW_ORDER = {
+    0,
+    1,
+    2**255 - 20,
+    0x00B8495F16056286FDB1329CEB8D09DA6AC49FF1FAE35616AEB8413B7C7AEBE0,
+    0x57119FD0DD4E22D8868E1C58C45C44045BEF839C55B1D0B1248C50A3BC959C5F,
+}
+_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+def _duration(value: Any) -> Any:
+    if not isinstance(value, str):
+        return value
+    if match := re.fullmatch(r"(\d+)\s*([smhd])", value):
+        return int(match[1]) * _SECONDS[match[2]]
+    raise ValueError("expected a duration such as '90s', '30m', '2h' or '1d'")
+
+
+def _matching(pattern: str, expectation: str) -> AfterValidator:
+    expected = re.compile(pattern, re.ASCII)  # compiled once: a round of 100 masked clients checks 40,000 strings
+
+    def check(value: str) -> str:
+        if not expected.fullmatch(value) or not is_visible(value):
+            raise ValueError(f"expected {expectation}")
+        return value
+
+    return AfterValidator(check)
+
+
+def _public_key(value: str) -> str:
+    match = re.fullmatch(r"x25519:([0-9a-f]{64})", value, re.ASCII)
+    point = int.from_bytes(bytes.fromhex(match[1]), "little") if match else 0
+    if point >= 2**255 - 19 or point in _LOW_ORDER:
+        raise ValueError("expected the line that `fedbucket keygen` prints: x25519: and 64 hexadecimal digits")
+    return value
+
+
+def absent_unless_used(value: Any) -> bool:
+    """Return whether a newer, optional field is unset, and so omitted from the published JSON.
+
+    Clients pin the digest of the settings, so an extra field would break the pin of every running federation.
+    """
+    return value is None
+
+
+Identifier = Annotated[str, _matching(IDENTIFIER, "1 to 63 lower-case letters, digits and inner hyphens")]
+_NAME = "1 to 63 lower-case letters, digits and inner hyphens, and not 'ledger'"
+ConsortiumName = Annotated[str, _matching(FEDERATION, _NAME)]
+FederationName = Annotated[str, _matching(FEDERATION_OR_STUDY, _NAME)]
+VerifyingKey = Annotated[str, _matching("ed25519:[0-9a-f]{64}", "ed25519: and 64 hexadecimal digits")]
+AccountName = Annotated[str, _matching(ACCOUNT, "the name of a data set, or a federation's followed by .masks")]
+Sha256 = Annotated[str, _matching("[0-9a-f]{64}", "a SHA-256: 64 hexadecimal digits")]
+StoreUrl = Annotated[
+    str, _matching(urls.any_bucket(), f"a bucket: {urls.examples(lambda scheme: f'{scheme.name}://…')}")
+]
+WatchedUrl = Annotated[
+    str,
+    _matching(urls.whole_bucket(), f"a whole bucket (objects under a prefix trigger no function): {urls.examples()}"),
+]
+AzureUrl = Annotated[
+    str, _matching(f"{urls.AZURE.name}://.+", "a bucket in Azure: az://account/container, or az://account for all")
+]
+GoogleUrl = Annotated[str, _matching(f"{urls.GOOGLE.name}://.+", "a bucket in Google Cloud: gs://…")]
+PublicKey = Annotated[str, AfterValidator(_public_key)]
+MetricName = Annotated[str, _matching(".{1,100}", "a metric's name: 1 to 100 printable characters on one line")]
+Label = Annotated[str, _matching(".{1,100}", "a label: 1 to 100 printable characters on one line")]
+Noun = Annotated[str, _matching("[^/\\n]{1,40}(/[^/\\n]{1,40})?", 'a noun such as "patient" or "child/children"')]
+Text = Annotated[str, Field(min_length=1)]
+Seconds = Annotated[int, BeforeValidator(_duration), Field(ge=1)]
+Positive = Annotated[float, Field(gt=0)]
+Share = Annotated[float, Field(gt=0, lt=1)]
+Count = Annotated[int, Field(ge=1)]
+
+LARGEST, SMALLEST = 1e30, 1e-30
+"""The magnitudes of a schema's numbers. Their products and quotients with a few others stay finite."""
+Number = Annotated[float, Field(ge=-LARGEST, le=LARGEST)]
+Magnitude = Annotated[float, Field(ge=SMALLEST, le=LARGEST)]

@@ -1,0 +1,75 @@
+"""The `[file]` section of client.toml: how one site's table is written. It applies to `[table] version = 2`."""
+
+import codecs
+import io
+from typing import Annotated, Literal
+
+from pydantic import Field, ValidationInfo, field_validator
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings.fields import Positive, Text
+
+
+class FileColumn(Document):
+    """How one agreed column is written at this site. `decimal` and `date_format` override those of the file."""
+
+    name: Text | None = None
+    """The column's name in the file."""
+    decimal: Literal[".", ","] | None = None
+    date_format: Text | None = None
+    missing: tuple[str, ...] = ()
+    """Codes for a missing value, in addition to those of the file."""
+    levels: dict[str, str] | None = None
+    """By value in the file, the agreed level that it stands for."""
+    factor: Positive = 1.0
+    offset: float = 0.0
+    """A number is converted to the agreed unit as value × factor + offset."""
+    accept: bool = False
+    """Use the column even if `check` finds that most of it, or a class, is lost."""
+
+
+class FileFormat(Document):
+    """How a site's table is written. What is undeclared follows from the header or the cell, never from other rows."""
+
+    encoding: Text | None = None
+    separator: Annotated[str, Field(pattern=r'^[^"\r\n]$')] | None = None
+    quoting: bool = True
+    """Whether a quotation mark at the start of a cell encloses the cell."""
+    multiline: bool = False
+    """Whether a quoted cell may contain line breaks."""
+    title_lines: Annotated[int, Field(ge=0)] = 0
+    """Lines, or rows of a sheet, above the header."""
+    row_names: bool = False
+    """Whether each row starts with a cell that the header does not name, as R's `write.table` writes it."""
+    skip_malformed: bool = False
+    """Leave out lines that are not a row of the table, such as a footer, instead of refusing the file."""
+    sheet: Text | None = None
+    value_labels: bool = True
+    """Whether SPSS and Stata codes are read as their labels."""
+    decimal: Literal[".", ","] | None = None
+    thousands: Literal["", ".", ",", " ", "'"] | None = None
+    date_format: Text | None = None
+    missing: tuple[str, ...] = ()
+    columns: dict[str, FileColumn] = Field(default_factory=dict)
+    """By agreed name."""
+
+    @field_validator("encoding")
+    @classmethod
+    def _check_encoding(cls, name: str | None) -> str | None:
+        try:
+            if name is not None:
+                io.TextIOWrapper(io.BytesIO(), codecs.lookup(name).name)
+        except LookupError:
+            raise ValueError('expected a text encoding, such as "utf-8", "cp1252" or "shift_jis"') from None
+        return name
+
+    @field_validator("thousands")
+    @classmethod
+    def _check_marks(cls, mark: str | None, info: ValidationInfo) -> str | None:
+        if mark is not None and mark == info.data.get("decimal"):
+            raise ValueError("expected a mark that differs from the decimal mark")
+        return mark
+
+    def column(self, name: str) -> FileColumn:
+        """Return the declaration of an agreed column, or the defaults."""
+        return self.columns.get(name) or FileColumn()

@@ -1,0 +1,319 @@
+"""The `[privacy]` section: the differential privacy mechanism and its guarantee.
+
+A mechanism has one class here, listed in `Privacy`, and one module in `fedbucket/client/privacy/mechanisms`. No other
+module names a mechanism: the parent and the client use the `Guarantee` interface.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from math import sqrt
+from typing import Annotated, Any, ClassVar, Literal, get_args
+
+from pydantic import Field, model_validator
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu, in_words, release_multiplier
+from fedbucket.protocol.privacy.sensitivity import (
+    SOFTMAX_LIPSCHITZ,
+    Adjacency,
+    client_sensitivity,
+    one_step_sensitivity,
+    softmax_sensitivity,
+)
+from fedbucket.protocol.settings.fields import Positive, Share, absent_unless_used
+from fedbucket.protocol.settings.train import TrainSettings
+
+Unit = Literal["example", "person", "client"]
+
+_NOISE_DEVIATIONS = 12.0  # by which the norm of d standard normals practically never exceeds √d
+_LONGEST_ADAM_STEP = 8.0  # per weight, in learning rates: (1 − β₁)/√((1 − β₂)(1 − β₁²/β₂)) = 7.3
+_LARGE_WEIGHT = 100.0  # bounds what weight decay moves
+
+
+class Guarantee(Document, ABC):
+    """A federation's differential privacy guarantee, and the interface of all mechanisms' settings.
+
+    Attributes:
+        title: the mechanism's name in the report.
+        knows_noise: whether the noise of each client's release follows from the settings alone.
+        shares_noise: whether clients share the noise under secure aggregation. Otherwise each adds all of it.
+    """
+
+    title: ClassVar[str]
+    knows_noise: ClassVar[bool] = False
+    shares_noise: ClassVar[bool] = False
+    mechanism: str
+    unit: Unit
+    """What is protected: one example (a patient's row), all rows of one person at a client, or a whole client."""
+    adjacency: Adjacency
+    """How neighbouring data sets differ in one unit."""
+    epsilon: Positive
+    """ε of all rounds together, for one client's data."""
+    delta: Share
+    clip_norm: Positive
+
+    @property
+    def round_share(self) -> float:
+        """The probability that an example takes part in a round of one step; 1 unless rounds are sampled."""
+        return 1.0
+
+    @property
+    def noises_accuracy(self) -> bool:
+        """Whether clients can share a noised accuracy under this mechanism."""
+        return False
+
+    @property
+    def noises_sums(self) -> bool:
+        """Whether it can protect a sum of bounded per-row contributions (`exchange.sums`)."""
+        return False
+
+    @property
+    def weighs_releases(self) -> bool:
+        """Whether the parent can weight releases by precision: their noise is known, and they are not rescaled."""
+        return False
+
+    @property
+    def in_words(self) -> str:
+        """The text that accompanies every printed ε of the guarantee: its unit, its adjacency and its δ."""
+        return in_words(self.unit, self.adjacency, self.delta)
+
+    def expected_batch(self, num_examples: float) -> int | None:
+        """Return the expected batch size for this many examples; None if the mechanism does not sample."""
+        return None
+
+    def epsilon_at(self, delta: float) -> float | None:
+        """Return an ε that the federation satisfies at another δ; None if none is known.
+
+        An ε that holds at a smaller δ also holds at a larger one. A mechanism with a closed-form curve gives a tighter
+        one.
+        """
+        return self.epsilon if delta >= self.delta else None
+
+    def epsilon_together(self, units: int) -> float | None:
+        """Return the group-privacy ε of this many units, such as one person's rows, at the same δ; None if unknown."""
+        return None
+
+    def epsilon_after(self, share: float) -> float | None:
+        """Return the ε of a client that has released in this share of all rounds, at the same δ; None if unknown."""
+        return None
+
+    @abstractmethod
+    def training_conflict(self, train: TrainSettings) -> str | None:
+        """Return the conflict between the training settings and the mechanism; None if there is none."""
+
+    def masking_conflict(self, train: TrainSettings, weights: str | None) -> str | None:
+        """Return why clients cannot mask their updates under this mechanism; None if they can.
+
+        Args:
+            weights: how the strategy weights clients; None for a strategy without weights.
+        """
+        return f"{self.mechanism} does not bound a client's update, which masks need"
+
+    def masked_bound(self, train: TrainSettings, rounds: int, num_examples: int, dimension: int) -> float:
+        """Return the L2 norm to which a client that adds all of its noise clips the noised difference, to mask it.
+
+        Args:
+            dimension: the number of weights. With 1, the result is the bound on each single weight.
+        """
+        raise ValueError(f"{self.mechanism} does not bound a client's noised update")
+
+    def update_bound(self, train: TrainSettings) -> float:
+        """Return the public bound on the L2 norm of a client's difference; raises ValueError if there is none."""
+        raise ValueError(f"{self.mechanism} does not bound a client's update")
+
+    @abstractmethod
+    def sensitivity(self, train: TrainSettings, num_examples: int) -> float:
+        """Return Δ, the L2 sensitivity of the noised quantity, for a client with this many declared examples.
+
+        Raises:
+            ValueError: no such sensitivity is known for these settings.
+        """
+
+
+class NoPrivacy(Document):
+    """No differential privacy. It must be chosen explicitly: settings without a `[privacy]` section are refused."""
+
+    mechanism: Literal["none"]
+
+
+class OrnsteinUhlenbeckPrivacy(Guarantee):
+    """Ornstein-Uhlenbeck noise on each round's difference, local weights − global weights.
+
+    Unit "example" needs one full-batch step per round, or a model that is known to be convex. Unit "client" allows any
+    local training.
+    """
+
+    title: ClassVar[str] = "Ornstein-Uhlenbeck noise"
+    knows_noise: ClassVar[bool] = True
+    shares_noise: ClassVar[bool] = True
+    mechanism: Literal["ornstein-uhlenbeck"]
+    adjacency: Adjacency
+    """How neighbouring data sets differ. The default is "add-or-remove", and "replace-one" for unit "client"."""
+    clip_norm: Positive
+    """Unit "example": the largest L2 norm of an example's gradient. Unit "client": of the whole difference."""
+    theta: Annotated[float, Field(ge=0)] = 1.0
+    """θ, the rate at which the process reverts to the global model; ε does not depend on θ."""
+    time: Positive = 0.25
+    """t, the time for which the process runs. With θ = 1, e^(−θt) = 0.78 of the difference remains."""
+    debias: Literal["exact", "none", "optimal"] = "exact"
+    """The factor applied to the release: 1/a, 1 or a*/a. ε does not depend on it."""
+    sampling_probability: Share | None = Field(None, exclude_if=absent_unless_used)
+    """The probability that an example takes part in a round; None for all examples in every round."""
+    noise_multiplier: Annotated[float, Field(ge=0.2, le=1e6)] | None = Field(None, exclude_if=absent_unless_used)
+    """With sampling: z of a round. The parent has no accountant, so the settings state it and each client checks it."""
+    epsilon_if_masks_fail: Positive | None = Field(None, exclude_if=absent_unless_used)
+    """With sampling and secure aggregation: ε under one client's share of the noise. Each client checks it too."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _adjacency_of_the_unit(cls, values: Any) -> Any:
+        if isinstance(values, dict) and "adjacency" not in values:
+            return values | {"adjacency": "replace-one" if values.get("unit") == "client" else "add-or-remove"}
+        return values
+
+    @property
+    def round_share(self) -> float:
+        return self.sampling_probability or 1.0
+
+    @property
+    def noises_accuracy(self) -> bool:
+        return self.unit == "example"
+
+    @property
+    def noises_sums(self) -> bool:
+        return self.unit != "client"
+
+    @property
+    def weighs_releases(self) -> bool:
+        return self.debias == "exact"
+
+    def epsilon_at(self, delta: float) -> float | None:
+        if self.sampling_probability is not None:
+            return super().epsilon_at(delta)
+        if delta == self.delta:
+            return self.epsilon
+        try:
+            return gaussian_epsilon(gaussian_mu(self.epsilon, self.delta), delta)
+        except ValueError:  # no noise can be calibrated for this ε either
+            return None
+
+    def epsilon_together(self, units: int) -> float | None:
+        if self.sampling_probability is not None:
+            return None
+        # Group privacy: k units are protected by kμ-GDP (Dong, Roth, Su 2019, theorem 2.14).
+        return gaussian_epsilon(units * gaussian_mu(self.epsilon, self.delta), self.delta)
+
+    def epsilon_after(self, share: float) -> float | None:
+        if self.sampling_probability is not None:
+            return None
+        # All rounds spend equally, and the squares of their μ add up (Dong, Roth, Su 2019, corollary 3.3).
+        return gaussian_epsilon(sqrt(share) * gaussian_mu(self.epsilon, self.delta), self.delta)
+
+    def training_conflict(self, train: TrainSettings) -> str | None:
+        if self.unit == "client":
+            if self.adjacency == "add-or-remove":
+                return 'privacy.adjacency: unit "client" replaces all of a client\'s data: expected "replace-one"'
+            return None
+        plain = train.optimizer == "sgd" and not train.momentum and not train.proximal_mu
+        if plain and train.batch_size is None and train.gradient_clip is None:
+            if train.weight_decay or train.has_schedule:
+                return (
+                    'train: weight_decay, schedule and warmup_rounds need privacy.mechanism = "dp-sgd" or unit "client"'
+                )
+            return None
+        return (
+            'train: unit "example" of this mechanism takes full-batch steps of plain sgd: leave out batch_size, '
+            'momentum, gradient_clip and proximal_mu, or set privacy.mechanism = "dp-sgd"'
+        )
+
+    def masking_conflict(self, train: TrainSettings, weights: str | None) -> str | None:
+        expected = "uniform" if self.unit == "client" else "examples"
+        if weights != expected:
+            return f'unit "{self.unit}" needs strategy.weights = "{expected}", got {weights!r}'
+        if self.unit == "example" and train.local_epochs > 1:
+            return f'unit "example" takes one step per round: train.local_epochs = 1, got {train.local_epochs}'
+        return None if self.debias == "exact" else f'expected privacy.debias = "exact", got {self.debias!r}'
+
+    def update_bound(self, train: TrainSettings) -> float:
+        if self.unit == "client":
+            return self.clip_norm
+        if self.sampling_probability is not None:  # the sum is divided by q·n, and a sample may hold all n examples
+            return train.learning_rate * self.clip_norm / self.sampling_probability
+        return (
+            train.learning_rate
+            * train.local_epochs
+            * (self.clip_norm if train.local_epochs == 1 else SOFTMAX_LIPSCHITZ)
+        )
+
+    def sensitivity(self, train: TrainSettings, num_examples: int) -> float:
+        if self.unit == "client":
+            return client_sensitivity(self.clip_norm)
+        if train.local_epochs == 1:
+            full_batch = one_step_sensitivity(train.learning_rate, self.clip_norm, num_examples, self.adjacency)
+            return full_batch / self.round_share
+        return softmax_sensitivity(train.learning_rate, train.local_epochs, num_examples, self.adjacency)
+
+
+class DpSgdPrivacy(Guarantee):
+    """DP-SGD: noise in every step of local training (Abadi et al. 2016), for deep models and multi-step rounds.
+
+    A round takes local_epochs / sampling_probability steps. With train.proximal_mu, it is a discretised
+    Ornstein-Uhlenbeck process.
+    """
+
+    title: ClassVar[str] = "DP-SGD"
+    mechanism: Literal["dp-sgd"]
+    unit: Literal["example"] = "example"
+    adjacency: Literal["add-or-remove"] = "add-or-remove"
+    """The only adjacency for which the accounting of sampled steps is exact."""
+    clip_norm: Positive
+    """The largest L2 norm of an example's gradient."""
+    sampling_probability: Annotated[float, Field(gt=0, le=1)]
+    """The probability that an example takes part in a step: the expected batch is this share of declared examples."""
+
+    def expected_batch(self, num_examples: float) -> int | None:
+        return max(1, round(self.sampling_probability * num_examples)) if self.sampling_probability < 1 else None
+
+    def training_conflict(self, train: TrainSettings) -> str | None:
+        if train.batch_size is None and train.gradient_clip is None:
+            return None
+        return (
+            "train: under dp-sgd privacy.sampling_probability sets the batch and privacy.clip_norm clips: "
+            "leave out batch_size and gradient_clip"
+        )
+
+    def masking_conflict(self, train: TrainSettings, weights: str | None) -> str | None:
+        return None
+
+    def masked_bound(self, train: TrainSettings, rounds: int, num_examples: int, dimension: int) -> float:
+        """Return a bound that training exceeds only if it diverges. No guarantee depends on it.
+
+        It assumes the worst in every step: all examples in the sample, and the noise multiplier without sampling,
+        which is larger than the real one and needs no accountant.
+        """
+        steps, root = count_steps(train.local_epochs, self.sampling_probability), sqrt(dimension)
+        decay = train.weight_decay * _LARGE_WEIGHT * root
+        if train.optimizer == "sgd":
+            multiplier = release_multiplier(gaussian_mu(self.epsilon, self.delta), steps * rounds)
+            total = self.clip_norm * (num_examples + multiplier * (root + _NOISE_DEVIATIONS))
+            step = (total / (self.sampling_probability * num_examples) + decay) / (1 - train.momentum)
+        else:
+            step = _LONGEST_ADAM_STEP * root + decay
+        return float(f"{steps * train.learning_rate * step:.9g}")  # nine digits, which all parties compute alike
+
+    def sensitivity(self, train: TrainSettings, num_examples: int) -> float:
+        return self.clip_norm
+
+
+def count_steps(local_epochs: int, sampling_probability: float) -> int:
+    """Return the number of DP-SGD's steps in a round."""
+    return max(1, round(local_epochs / sampling_probability))
+
+
+Privacy = Annotated[NoPrivacy | OrnsteinUhlenbeckPrivacy | DpSgdPrivacy, Field(discriminator="mechanism")]
+TITLES: Mapping[str, str] = {
+    get_args(kind.model_fields["mechanism"].annotation)[0]: kind.title
+    for kind in get_args(get_args(Privacy)[0])
+    if issubclass(kind, Guarantee)
+}
+"""The report's title of each DP mechanism, by its name in the settings."""

@@ -1,0 +1,211 @@
+"""Read settings from TOML files or the environment, and report every problem at once."""
+
+import json
+import re
+import tomllib
+from collections.abc import Mapping
+from copy import deepcopy
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+from pydantic import ValidationError
+
+from fedbucket.protocol.documents import Document, problems
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.keys import FEDERATION
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings.client import ClientSettings
+from fedbucket.protocol.settings.federation import FederationSettings, with_unused_training
+from fedbucket.protocol.settings.hints import add_hints
+from fedbucket.protocol.settings.optional_masks import (
+    are_masks_optional,
+    warn_of_dropped_masks,
+    without_markers,
+    without_masks,
+)
+from fedbucket.protocol.settings.parent import ParentSettings
+from fedbucket.protocol.settings.sampling import (
+    CALIBRATED,
+    calibrate_rounds,
+    drop_calibration,
+    list_false_claims,
+    list_stale_figures,
+)
+from fedbucket.protocol.settings.tables.regression import resolve_site_effects
+
+_Settings = TypeVar("_Settings", bound=Document)
+
+
+def check_identifier(name: str) -> None:
+    """Raise SettingsError unless `name` can be the name of a federation."""
+    if len(name) > 63 or not re.fullmatch(FEDERATION, name, re.ASCII):
+        raise SettingsError(
+            "name", [f"expected 1 to 63 lower-case letters, digits and inner hyphens, and not 'ledger', got {name!r}"]
+        )
+
+
+def read_federation(path: Path, changes: Mapping[str, Any] | None = None) -> FederationSettings:
+    """Return the settings in federation.toml; raises SettingsError with every mistake.
+
+    Args:
+        changes: overrides of the file's settings, by path: {"train.learning_rate": 0.1}.
+    """
+    return read_changed_federation(path, changes or {})[0]
+
+
+def read_changed_federation(path: Path, changes: Mapping[str, Any]) -> tuple[FederationSettings, tuple[Notice, ...]]:
+    """Return what `read_federation` does, with a notice if optional secure aggregation gave way to the changes."""
+    if not changes:
+        return read_settings_file(FederationSettings, path), ()
+    content = read_toml(path)
+    source = f"{path} with {', '.join(f'{name}={value}' for name, value in changes.items())}"
+    try:
+        return _validate_changed(content, changes, source), ()
+    except SettingsError as conflict:
+        if not are_masks_optional(content, changes):
+            raise
+        settings = _validate_changed(without_masks(content), changes, source)
+        read_settings_file(FederationSettings, path)  # a mistake in the file itself is no reason to drop them
+        return settings, (warn_of_dropped_masks(conflict.problems, settings.guarantee is not None),)
+
+
+def _validate_changed(content: dict[str, Any], changes: Mapping[str, Any], source: str) -> FederationSettings:
+    content = deepcopy(content)
+    drop_calibration(content)
+    for name, value in changes.items():
+        apply_change(content, name, value, source)
+    return validate(FederationSettings, content, source)
+
+
+def apply_change(content: dict[str, Any], name: str, value: Any, source: str) -> None:
+    """Set the setting with the path `name` in the content of a settings file; raises SettingsError.
+
+    The mechanism "none" has no parameters, so choosing it drops those of the previous one.
+    """
+    if (name, value) == ("privacy.mechanism", "none"):
+        content.pop("privacy", None)
+    key, rest = _split_path(name, content)
+    while rest is not None:
+        content = content.setdefault(key, {})
+        if not isinstance(content, dict):
+            raise SettingsError(source, [f"{name}: expected a setting such as train.learning_rate; {key} has none"])
+        key, rest = _split_path(rest, content)
+    content[key] = value
+
+
+def _split_path(path: str, section: Mapping[str, Any]) -> tuple[str, str | None]:
+    """Return a path's first key, and the rest if there is one. A key that exists, such as a column, may hold dots."""
+    existing = [key for key in section if f"{path}.".startswith(f"{key}.")]
+    key = max(existing, key=len, default=path.partition(".")[0])
+    return key, None if key == path else path[len(key) + 1 :]
+
+
+def read_client(path: Path) -> ClientSettings:
+    """Return the settings in client.toml; raises SettingsError with every mistake."""
+    return read_settings_file(ClientSettings, path)
+
+
+def client_from_environment(environment: Mapping[str, str]) -> ClientSettings:
+    """Return the settings in FEDBUCKET_CLIENT, the text of a client.toml; raises SettingsError with every mistake."""
+    return _from_environment(ClientSettings, environment, "FEDBUCKET_CLIENT", "client.toml")
+
+
+def parent_from_environment(environment: Mapping[str, str]) -> ParentSettings:
+    """Return the settings in FEDBUCKET_PARENT, the text of a parent.toml; raises SettingsError with every mistake."""
+    return _from_environment(ParentSettings, environment, "FEDBUCKET_PARENT", "parent.toml")
+
+
+def validate(kind: type[_Settings], content: Mapping[str, Any], source: str, text: str | None = None) -> _Settings:
+    """Validate `content` as `kind`; raises SettingsError with every problem, attributed to `source`.
+
+    Args:
+        text: the TOML that the content was read from, if any, for line numbers in messages.
+    """
+    if kind is not FederationSettings:
+        return _validate_document(kind, content, source, text)
+    content = resolve_site_effects(with_unused_training(without_markers(content, source)))
+    settings = _validate_document(FederationSettings, _with_calibration(content, source, text), source, text)
+    _check_calibration(settings, source)
+    return cast(_Settings, settings)
+
+
+def _with_calibration(content: Mapping[str, Any], source: str, text: str | None) -> Mapping[str, Any]:
+    """Return the content of a federation.toml, with the noise of sampled rounds filled in if it is left out."""
+    privacy = content.get("privacy")
+    if not isinstance(privacy, dict) or privacy.get("mechanism") != "ornstein-uhlenbeck":
+        return content
+    share = privacy.get("sampling_probability")
+    if share is None or "noise_multiplier" in privacy:
+        return content
+    if share == 1:  # all examples, which the settings express by leaving it out
+        return {**content, "privacy": privacy | {"sampling_probability": None}}
+    placeholders = dict.fromkeys(CALIBRATED, 1.0)
+    draft = _validate_document(FederationSettings, {**content, "privacy": privacy | placeholders}, source, text)
+    if find_spec("dp_accounting") is None:
+        problem = "privacy.sampling_probability: computing its noise needs dp-accounting: install the extra `tables`"
+        raise SettingsError(source, [problem])
+    try:
+        return {**content, "privacy": privacy | calibrate_rounds(draft, share)}
+    except ValueError as error:
+        raise SettingsError(source, [f"privacy.{error}"]) from error
+
+
+def _check_calibration(settings: FederationSettings, source: str) -> None:
+    """Raise SettingsError if the noise of sampled rounds does not fit. Without an accountant, only clients check."""
+    if not settings.samples_rounds or find_spec("dp_accounting") is None:
+        return
+    mistakes = list(list_false_claims(settings)) or list(list_stale_figures(settings))
+    if mistakes:
+        remedy = f"Remove {' and '.join(CALIBRATED)} from [privacy], and they are computed again"
+        raise SettingsError(source, [f"{mistakes[0]}. {remedy}"])
+
+
+def _validate_document(kind: type[_Settings], content: Mapping[str, Any], source: str, text: str | None) -> _Settings:
+    try:
+        # Go through JSON, so that TOML and JSON settings get the same strict type checks.
+        as_json = json.dumps(content, default=_plain)
+    except (ValueError, RecursionError) as error:
+        raise SettingsError(source, [f"a number too long, or tables nested too deep: {error}"]) from error
+    try:
+        return kind.model_validate_json(as_json)
+    except ValidationError as error:
+        raise SettingsError(source, [add_hints(each, kind, text) for each in problems(error, content)]) from error
+
+
+def _plain(value: Any) -> Any:
+    """Convert a NumPy number to a Python one, and any other non-JSON value, such as a date, to text."""
+    return value.item() if hasattr(value, "item") else str(value)
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """Return the content of a TOML file; raises SettingsError."""
+    return _parse_toml(_text(path), str(path))
+
+
+def read_settings_file(kind: type[_Settings], path: Path) -> _Settings:
+    """Return the settings in a TOML file; raises SettingsError with every mistake and its line."""
+    text = _text(path)
+    return validate(kind, _parse_toml(text, str(path)), str(path), text)
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text(encoding="utf-8")
+    except UnicodeDecodeError as error:
+        raise SettingsError(str(path), [f"expected text in UTF-8, save the file in that encoding: {error}"]) from error
+    except OSError as error:
+        raise SettingsError(str(path), [f"cannot be read: {error.strerror or error}"]) from error
+
+
+def _from_environment(kind: type[_Settings], environment: Mapping[str, str], variable: str, file: str) -> _Settings:
+    if (text := environment.get(variable)) is None:
+        raise SettingsError("environment", [f"{variable}: expected the text of a {file}, got nothing"])
+    return validate(kind, _parse_toml(text, variable), variable, text)
+
+
+def _parse_toml(text: str, source: str) -> dict[str, Any]:
+    try:
+        return tomllib.loads(text.removeprefix("\ufeff"))  # Windows editors may add a byte-order mark
+    except (ValueError, RecursionError) as error:  # not only TOMLDecodeError: huge numbers, deep nesting
+        raise SettingsError(source, [f"not TOML: {error}"]) from error

@@ -1,0 +1,122 @@
+"""The oldest version of fedbucket that can read a study's settings.
+
+`schemas/VERSION.json` is the JSON Schema of `FederationSettings` in each release that has consortiums. Settings need
+the first release whose schema they satisfy, and otherwise this version. So a new setting, value or range needs no entry
+anywhere. Only a rule between settings that was relaxed does, because no schema has those: see `RELAXED_RULES`.
+"""
+
+import json
+import operator
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
+from importlib.resources import files
+from typing import Any
+
+from fedbucket._version import __version__
+from fedbucket.protocol.settings.federation import FederationSettings
+from fedbucket.protocol.settings.tables.table import Table
+
+Schema = Mapping[str, Any]
+
+
+def _masks_dp_sgd(settings: FederationSettings) -> bool:
+    return settings.privacy.mechanism == "dp-sgd" and settings.secure_aggregation is not None
+
+
+def _protects_examples_of_scripts(settings: FederationSettings) -> bool:
+    return settings.is_external and settings.protects_examples
+
+
+def _shares_metrics_of_scripts(settings: FederationSettings) -> bool:
+    return settings.is_external and settings.metrics.share == "open"
+
+
+RELAXED_RULES: Mapping[str, Sequence[Callable[[FederationSettings], bool]]] = {
+    "0.2.0": [_masks_dp_sgd],
+    "0.4.0": [_protects_examples_of_scripts, _shares_metrics_of_scripts],
+}
+"""By release: tests for settings that satisfy its schema, but that one of its validators refuses."""
+
+_TYPES: Mapping[str, tuple[type, ...]] = {
+    "null": (type(None),),
+    "boolean": (bool,),
+    "integer": (int,),
+    "number": (int, float),
+    "string": (str,),
+    "array": (list,),
+    "object": (dict,),
+}
+CONSTRAINTS: Mapping[str, Callable[[Any, Any], object]] = {
+    "type": lambda value, name: type(value) in _TYPES[name],
+    "const": operator.eq,
+    "enum": lambda value, allowed: value in allowed,
+    "minimum": operator.ge,
+    "ge": operator.ge,  # pydantic's spelling for a type with a validator
+    "maximum": operator.le,
+    "exclusiveMinimum": operator.gt,
+    "exclusiveMaximum": operator.lt,
+    "minLength": lambda value, length: len(value) >= length,
+    "minItems": lambda value, length: len(value) >= length,
+    "maxLength": lambda value, length: len(value) <= length,
+    "maxItems": lambda value, length: len(value) <= length,
+    "pattern": lambda value, pattern: re.search(pattern, value),
+    "required": lambda value, names: all(name in value for name in names),
+}
+"""The keywords of JSON Schema that constrain a single value, with their tests. "type" is tested first."""
+
+
+def parse_version(version: str) -> tuple[int, ...]:
+    """Return a version's leading numbers, for comparisons: "0.10.2rc1" gives (0, 10, 2)."""
+    numbers = re.match(r"[0-9]+(\.[0-9]+)*", version)
+    return tuple(map(int, numbers[0].split("."))) if numbers else ()
+
+
+@cache
+def read_schemas() -> dict[str, Schema]:
+    """Return the schema of each release, oldest first."""
+    folder = files("fedbucket.protocol.settings") / "schemas"
+    schemas = {file.name.removesuffix(".json"): json.loads(file.read_bytes()) for file in folder.iterdir()}
+    return {release: schemas[release] for release in sorted(schemas, key=parse_version)}
+
+
+def required_version(settings: FederationSettings, carried: Sequence[Table] = ()) -> str:
+    """Return the oldest version that every party of a study needs.
+
+    Args:
+        carried: the schemas of model files that the study's initial model holds, which members read as well.
+
+    Example:
+        `required_version(settings)` is "0.2.0", and "0.3.0" once `table.noun` is set.
+    """
+    for release, schema in read_schemas().items():
+        documents = [(settings, schema), *((table, schema["$defs"]["Table"]) for table in carried)]
+        fits = all(_satisfies(json.loads(each.to_bytes()), part, schema["$defs"]) for each, part in documents)
+        if fits and not any(is_refused(settings) for is_refused in RELAXED_RULES.get(release, ())):
+            return release
+    return __version__
+
+
+def _satisfies(value: Any, schema: Schema | bool, definitions: Mapping[str, Schema]) -> bool:
+    if isinstance(schema, bool):
+        return schema
+    if "$ref" in schema:
+        return _satisfies(value, definitions[schema["$ref"].rpartition("/")[2]], definitions)
+    options = schema.get("anyOf", schema.get("oneOf", [True]))
+    if not any(_satisfies(value, option, definitions) for option in options):
+        return False
+    if not all(holds(value, schema[keyword]) for keyword, holds in CONSTRAINTS.items() if keyword in schema):
+        return False
+    return all(_satisfies(part, expected, definitions) for part, expected in _list_parts(value, schema))
+
+
+def _list_parts(value: Any, schema: Schema) -> Iterator[tuple[Any, Schema | bool]]:
+    """Yield each name and value of an object, or each item of an array, with the schema that it must satisfy."""
+    if isinstance(value, dict):
+        for name, part in value.items():
+            yield name, schema.get("propertyNames", True)
+            yield part, schema.get("properties", {}).get(name, schema.get("additionalProperties", True))
+    elif isinstance(value, list):
+        leading = schema.get("prefixItems", [])
+        for index, item in enumerate(value):
+            yield item, leading[index] if index < len(leading) else schema.get("items", True)

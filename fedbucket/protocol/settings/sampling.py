@@ -1,0 +1,143 @@
+"""The settings of sampled rounds, in which the one step of a round takes a secret Poisson sample of the examples.
+
+Their ε has no closed form, and the parent has no accountant. So the settings state the noise multiplier and the ε if
+secure aggregation fails. Whoever writes the settings computes both, and each client checks them before any charge.
+"""
+
+import math
+from collections.abc import Iterator
+from decimal import ROUND_CEILING, Context
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+from fedbucket.protocol.privacy.sampled_loss import calibrate_sampled, choose_coarse_interval, pld_epsilon
+from fedbucket.protocol.settings.privacy import OrnsteinUhlenbeckPrivacy
+from fedbucket.protocol.settings.secure_aggregation import honest_noises
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.settings.federation import FederationSettings
+
+CALIBRATED = ("noise_multiplier", "epsilon_if_masks_fail")
+"""The settings in [privacy] that follow from the others."""
+
+_FOUR_DIGITS_UP = Context(prec=4, rounding=ROUND_CEILING)
+_MARGIN = 1 + 1e-6  # the accountant's last digits differ between machines
+_SLACK = 1.05  # a stated figure that is larger than this times the computed one is left over from other settings
+
+_calibrate_sampled = lru_cache(calibrate_sampled)  # a proposal tries several quorums with the same noise
+
+
+def find_sampled_privacy(settings: "FederationSettings") -> OrnsteinUhlenbeckPrivacy | None:
+    """Return the [privacy] section if the rounds are sampled, and otherwise None."""
+    privacy = settings.privacy
+    if isinstance(privacy, OrnsteinUhlenbeckPrivacy) and privacy.sampling_probability is not None:
+        return privacy
+    return None
+
+
+def list_sampling_conflicts(settings: "FederationSettings") -> Iterator[str]:
+    """Yield the settings for which the accounting of sampled rounds does not hold. This needs no accountant."""
+    privacy = find_sampled_privacy(settings)
+    if privacy is None:
+        for name in CALIBRATED:
+            if getattr(settings.privacy, name, None) is not None:
+                yield f"privacy.{name}: applies only with privacy.sampling_probability: remove it"
+        return
+    setting = "privacy.sampling_probability"
+    if (privacy.unit, privacy.adjacency) != ("example", "add-or-remove"):
+        yield f'{setting}: needs unit = "example" and adjacency = "add-or-remove"'
+    if settings.uses_sums:
+        yield f"{setting}: this table model sums over all rows in every round: remove it"
+    if settings.train.local_epochs > 1:
+        yield f"{setting}: needs one step per round: set train.local_epochs = 1"
+    if settings.metrics.share == "noised":
+        yield f'{setting}: cannot be combined with metrics.share = "noised": remove one of the two'
+    if privacy.noise_multiplier is None:
+        yield f"privacy.noise_multiplier: is required with {setting}"
+    if settings.shares_noise and privacy.epsilon_if_masks_fail is None:
+        yield f"privacy.epsilon_if_masks_fail: is required with {setting} and secure aggregation"
+
+
+def compute_sampled_epsilon(settings: "FederationSettings", delta: float, *, masks_fail: bool = False) -> float:
+    """Return the ε of all sampled rounds at `delta`, from the noise multiplier that the settings state."""
+    privacy = find_sampled_privacy(settings)
+    assert privacy is not None, "the rounds are sampled"
+    assert privacy.noise_multiplier is not None, "sampled rounds state their noise"
+    if masks_fail:
+        return _compute_unmasked_epsilon(settings, privacy.round_share, privacy.noise_multiplier, delta)
+    steps = ((privacy.round_share, privacy.noise_multiplier, settings.rounds),)
+    return pld_epsilon(0.0, steps, delta)
+
+
+def calibrate_rounds(settings: "FederationSettings", share: float) -> dict[str, float]:
+    """Return the `CALIBRATED` settings with which rounds of this share meet the ε of `settings`.
+
+    Raises:
+        ValueError: the accountant cannot reach that ε.
+    """
+    guarantee = settings.guarantee
+    assert guarantee is not None, "only private rounds are sampled"
+    multiplier = _round_up(_calibrate_sampled(guarantee.epsilon, guarantee.delta, share, settings.rounds))
+    calibrated = {"noise_multiplier": multiplier}
+    if settings.shares_noise:
+        unmasked = _compute_unmasked_epsilon(settings, share, multiplier, guarantee.delta)
+        calibrated["epsilon_if_masks_fail"] = _round_up(unmasked)
+    return calibrated
+
+
+def list_false_claims(settings: "FederationSettings") -> Iterator[str]:
+    """Yield each ε that the settings state lower than the accountant finds it."""
+    privacy = find_sampled_privacy(settings)
+    if privacy is None:
+        return
+    epsilon = compute_sampled_epsilon(settings, privacy.delta)
+    if not epsilon <= privacy.epsilon:
+        yield (
+            f"privacy.noise_multiplier: gives ε = {epsilon:.4g} ({privacy.in_words}) over {settings.rounds} rounds, "
+            f"but privacy.epsilon is {privacy.epsilon:g}"
+        )
+    if settings.shares_noise and privacy.epsilon_if_masks_fail is not None:
+        unmasked = compute_sampled_epsilon(settings, privacy.delta, masks_fail=True)
+        if not unmasked <= privacy.epsilon_if_masks_fail:
+            yield (
+                f"privacy.epsilon_if_masks_fail: is {privacy.epsilon_if_masks_fail:g}, but one site's share of the "
+                f"noise gives ε = {unmasked:.4g} ({privacy.in_words})"
+            )
+
+
+def list_stale_figures(settings: "FederationSettings") -> Iterator[str]:
+    """Yield each `CALIBRATED` setting that is clearly larger than the other settings need, as after an edit."""
+    privacy = find_sampled_privacy(settings)
+    if privacy is None:
+        return
+    needed = {}
+    if _SLACK * compute_sampled_epsilon(settings, privacy.delta) < privacy.epsilon:
+        needed = calibrate_rounds(settings, privacy.round_share)
+    elif settings.shares_noise:
+        needed["epsilon_if_masks_fail"] = compute_sampled_epsilon(settings, privacy.delta, masks_fail=True)
+    for name, value in needed.items():
+        stated = getattr(privacy, name)
+        if stated > _SLACK * value:
+            yield f"privacy.{name}: is {stated:g}, but the other settings give {value:.4g}"
+
+
+def drop_calibration(content: dict[str, Any]) -> None:
+    """Remove the `CALIBRATED` settings from the content of a federation.toml, so that they are computed again."""
+    privacy = content.get("privacy")
+    if isinstance(privacy, dict) and "sampling_probability" in privacy:
+        for name in CALIBRATED:
+            privacy.pop(name, None)
+
+
+def _compute_unmasked_epsilon(settings: "FederationSettings", share: float, multiplier: float, delta: float) -> float:
+    masks = settings.secure_aggregation
+    assert masks is not None, "only masked rounds share their noise"
+    clients = len(settings.client)
+    quorum = settings.round.quorum
+    shared_by = honest_noises(clients, quorum, masks.colluding, masks.best_threshold(clients, quorum))
+    steps = ((share, multiplier / math.sqrt(shared_by), settings.rounds),)
+    return pld_epsilon(0.0, steps, delta, choose_coarse_interval(0.0, steps))
+
+
+def _round_up(value: float) -> float:
+    return float(_FOUR_DIGITS_UP.create_decimal_from_float(value * _MARGIN))

@@ -1,0 +1,65 @@
+"""The `[secure_aggregation]` section, with which the parent learns only the sum of a round's updates."""
+
+from collections.abc import Iterator
+from typing import Annotated
+
+from pydantic import Field
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings.fields import Count, Seconds
+
+_FEWEST_NOISES = 2  # with only one honest client in a sum, nothing would be shared
+
+
+class SecureAggregation(Document):
+    """How updates are masked, and how many dishonest clients the guarantee tolerates."""
+
+    colluding: Annotated[int, Field(ge=0)] = 1
+    """f, how many clients may collude with the parent, add no noise, restore old private state, or lose their keys."""
+    threshold: Count | None = None
+    """t, how many clients together can remove the masks; None selects the best value for the quorum."""
+    lattice: int | None = None
+    """Updates are integer multiples of 2^lattice; None selects the largest step that costs no privacy."""
+    unmask_deadline: Seconds = 86400
+    """Seconds from the freezing of a cohort, after which the round is void if fewer than t clients have answered."""
+
+    def best_threshold(self, clients: int, quorum: int) -> int:
+        """Return t. It drops to K − 2f, so that f clients may be silent and f Byzantine, if that adds no noise."""
+        if self.threshold is not None:
+            return self.threshold
+        f = self.colluding
+        fewer = min(quorum, clients - 2 * f)
+        allows_one_cohort = 2 * fewer > clients + f
+        adds_no_noise = honest_noises(clients, quorum, f, fewer) == honest_noises(clients, quorum, f, quorum)
+        return fewer if allows_one_cohort and adds_no_noise else quorum
+
+    def contradictions(self, clients: int, quorum: int) -> Iterator[str]:
+        """Yield the conflicts with this number of clients and this quorum."""
+        f, t = self.colluding, self.best_threshold(clients, quorum)
+        if t > quorum:
+            yield f"secure_aggregation.threshold: expected at most {quorum}, the quorum, got {t}"
+        elif 2 * t <= clients + f:
+            yield (
+                f"secure_aggregation.threshold: {clients} clients of which {f} may collude need more than "
+                f"{(clients + f) // 2}, or two cohorts of one round could be unmasked, got {t}: raise round.quorum, or "
+                "lower secure_aggregation.colluding"
+            )
+        elif (noises := honest_noises(clients, quorum, f, t)) < _FEWEST_NOISES:
+            yield (
+                f"round.quorum: with {quorum} of {clients} clients and {f} colluding, a sum may hold the updates of "
+                f"{max(0, noises)} honest clients; expected a quorum that leaves at least {_FEWEST_NOISES}"
+            )
+
+
+def honest_noises(clients: int, quorum: int, colluding: int, threshold: int) -> int:
+    """Return h, the fewest honest clients whose updates are in any sum that a parent can ever read.
+
+    A parent may show each client a different cohort. The sum over the honest clients A can be read only if each client
+    in A has t − f honest answers that count it present, and each honest client outside A has t − f that count it
+    absent. The K − f honest clients answer once, each with at most K − q absentees. So at most ⌊(K − f)(K − q)/(t − f)⌋
+    of them are missing:
+
+        h = (K − f) − ⌊(K − f)(K − q)/(t − f)⌋
+    """
+    honest, heard = clients - colluding, threshold - colluding
+    return honest - honest * (clients - quorum) // heard if heard > 0 else 0

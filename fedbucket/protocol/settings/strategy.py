@@ -1,0 +1,126 @@
+"""The `[strategy]` section: how a round's accepted updates are combined.
+
+A strategy has one class here, listed in `Strategy`, and a module of its name in `aggregator/strategies`.
+"""
+
+from collections.abc import Iterator
+from typing import Annotated, ClassVar, Literal
+
+from pydantic import Field
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings.fields import Count, Positive
+
+Weights = Literal["examples", "uniform", "precision"]
+Decay = Annotated[float, Field(ge=0, lt=1)]
+
+
+class StrategySettings(Document):
+    """The interface of all strategies' settings.
+
+    Attributes:
+        keeps_state: whether it carries optimizer state from one round to the next.
+        takes_sums: whether it needs only the weighted sum of all updates.
+    """
+
+    keeps_state: ClassVar[bool] = False
+    takes_sums: ClassVar[bool] = True
+    name: str
+
+    def contradictions(self, quorum: int) -> Iterator[str]:
+        """Yield the conflicts with a round that has only `quorum` accepted updates."""
+        yield from ()
+
+
+class FedAvg(StrategySettings):
+    """The weighted mean (McMahan et al. 2017)."""
+
+    name: Literal["fedavg"]
+    weights: Weights = "examples"
+    """How clients are weighted: by declared examples, uniformly, or by the inverse variance of their releases."""
+
+
+class FedAvgM(StrategySettings):
+    """The weighted mean, with momentum at the server (Hsu, Qi, Brown 2019)."""
+
+    keeps_state: ClassVar[bool] = True
+    name: Literal["fedavgm"]
+    weights: Weights = "examples"
+    learning_rate: Positive = 1.0
+    """η, the server's learning rate."""
+    momentum: Decay = 0.9
+
+
+class FedAdaptive(StrategySettings):
+    """FedAdam and FedYogi: the weighted mean as a gradient, with adaptive steps at the server (Reddi et al. 2021)."""
+
+    keeps_state: ClassVar[bool] = True
+    name: Literal["fedadam", "fedyogi"]
+    weights: Weights = "examples"
+    learning_rate: Positive
+    """η, the server's learning rate."""
+    beta_1: Decay = 0.9
+    beta_2: Decay = 0.99
+    tau: Positive = 1e-3
+    """τ, the degree of adaptivity. A large τ approaches plain momentum."""
+
+
+class FedAdagrad(StrategySettings):
+    """FedAdagrad (Reddi et al. 2021)."""
+
+    keeps_state: ClassVar[bool] = True
+    name: Literal["fedadagrad"]
+    weights: Weights = "examples"
+    learning_rate: Positive
+    """η, the server's learning rate."""
+    beta_1: Decay = 0.0
+    tau: Positive = 1e-3
+
+
+class Median(StrategySettings):
+    """The coordinate-wise median (Yin et al. 2018)."""
+
+    takes_sums: ClassVar[bool] = False
+    name: Literal["median"]
+
+
+class TrimmedMean(StrategySettings):
+    """The coordinate-wise trimmed mean (Yin et al. 2018)."""
+
+    takes_sums: ClassVar[bool] = False
+    name: Literal["trimmed-mean"]
+    byzantine: Count
+    """The number of Byzantine clients to tolerate. That many values are trimmed at each end."""
+
+    def contradictions(self, quorum: int) -> Iterator[str]:
+        if quorum <= 2 * self.byzantine:
+            yield (
+                f"strategy.byzantine: expected less than half of {quorum}, the quorum, so that updates remain after "
+                "trimming"
+            )
+
+
+class MultiKrum(StrategySettings):
+    """The mean of those updates that have the nearest neighbours (Blanchard et al. 2017)."""
+
+    takes_sums: ClassVar[bool] = False
+    name: Literal["multi-krum"]
+    byzantine: Count
+    """f, the number of Byzantine clients to tolerate."""
+    select: Count | None = None
+    """m, how many updates are averaged; None selects all but f."""
+    weights: Literal["examples", "uniform"] = "uniform"
+
+    def contradictions(self, quorum: int) -> Iterator[str]:
+        if quorum < 2 * self.byzantine + 3:
+            yield (
+                f"strategy.byzantine: multi-krum needs 2f + 3 updates, and the quorum is {quorum}, f {self.byzantine}"
+            )
+        elif self.select is not None and self.select > quorum - self.byzantine:
+            most = quorum - self.byzantine
+            yield f"strategy.select: expected at most {most}, the quorum minus f, got {self.select}"
+
+
+Strategy = Annotated[
+    FedAvg | FedAvgM | FedAdaptive | FedAdagrad | Median | TrimmedMean | MultiKrum, Field(discriminator="name")
+]

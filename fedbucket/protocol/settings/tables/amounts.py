@@ -1,0 +1,56 @@
+"""The rules and rounds of the settings for a target that is an amount, such as a cost or a count."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from fedbucket.protocol.settings.tables.cohort import Criterion, bound_value
+from fedbucket.protocol.settings.tables.columns import Numeric
+from fedbucket.protocol.settings.tables.model_entry import ModelEntry
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.settings.tables.table import Table
+
+_LOG_LINK_ROUNDS = 3  # one counts the amounts by magnitude, and two set the level of the predictions
+
+
+@dataclass(frozen=True)
+class AdditiveEntry(ModelEntry):
+    """The additive model, which has further rounds under the log link."""
+
+    def count_extra_rounds(self, table: Table, is_private: bool) -> int:
+        rounds = super().count_extra_rounds(table, is_private)
+        return rounds + _LOG_LINK_ROUNDS if table.has_log_link else rounds
+
+
+def admits_only_positive(criterion: Criterion | None) -> bool:
+    """Return whether an inclusion criterion leaves out 0 and all negative numbers."""
+    if criterion is None:
+        return False
+    if criterion.above is not None:
+        return bound_value(criterion.above) >= 0
+    return criterion.at_least is not None and bound_value(criterion.at_least) > 0
+
+
+def find_amount_conflicts(table: Table) -> Iterator[str]:
+    """Yield the conflicts of the link and the exposure. A study that only describes the rows reads neither."""
+    if table.entry.is_report:
+        return
+    if table.link == "log":
+        if table.model != "additive":
+            yield f'table.link: "log" needs the additive model, got {table.model}'
+        elif table.classes:
+            yield f'table.link: "log" needs a numeric target, and {table.target!r} has classes'
+        elif table.method == 1:
+            yield 'table.link: "log" needs method = 2'
+    name = table.exposure_column
+    if name is None:
+        return
+    if table.link != "log":
+        yield "table.exposure_column: needs the log link"
+    elif not isinstance(table.features.get(name), Numeric):
+        yield f"table.exposure_column: expected a numeric column beside the target, got {name!r}"
+    elif not admits_only_positive(table.include.get(name)):
+        yield f"table.include.{name}: an exposure must be positive: add the criterion `above = 0`"

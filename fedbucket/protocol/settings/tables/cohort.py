@@ -1,0 +1,85 @@
+"""The sections `[table.include]` and `[table.baseline]`: which rows a study uses, and how it describes them."""
+
+import operator
+from collections.abc import Iterator, Mapping
+from datetime import date
+from typing import Annotated
+
+from pydantic import AfterValidator, Field
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings.fields import Text, absent_unless_used
+
+COMPARISONS = {"at_least": operator.ge, "above": operator.gt, "at_most": operator.le, "below": operator.lt}
+MAX_GROUPS = 20
+_SIGNS = {"at_least": "≥", "above": ">", "at_most": "≤", "below": "<"}
+
+
+class Criterion(Document):
+    """What one column of a row must satisfy: bounds on a number or date, or a list of categories."""
+
+    at_least: float | date | None = Field(None, exclude_if=absent_unless_used)
+    above: float | date | None = Field(None, exclude_if=absent_unless_used)
+    at_most: float | date | None = Field(None, exclude_if=absent_unless_used)
+    below: float | date | None = Field(None, exclude_if=absent_unless_used)
+    one_of: tuple[str, ...] | None = Field(None, exclude_if=absent_unless_used)
+
+    @property
+    def bounds(self) -> dict[str, float | date]:
+        """The bounds that are set, by their name in `COMPARISONS`."""
+        return {name: bound for name in COMPARISONS if (bound := getattr(self, name)) is not None}
+
+    def describe(self, column: str) -> str:
+        """Return the criterion as a condition, such as `age ≥ 18`."""
+        if self.one_of is not None:
+            return f"{column} is {' or '.join(map(repr, self.one_of))}"
+        return " and ".join(
+            f"{column} {_SIGNS[name]} {str(bound).removesuffix('.0')}" for name, bound in self.bounds.items()
+        )
+
+    def contradictions(self, kind: str, levels: tuple[str, ...]) -> Iterator[str]:
+        """Yield why the criterion does not fit a column of this kind, or why no value can meet it."""
+        expected = date if kind == "date" else float
+        if kind == "category":
+            if self.bounds or not self.one_of:
+                yield "expected one_of with at least one level, and no bounds: the column is a category"
+            elif unknown := [level for level in self.one_of if level not in levels]:
+                yield f"expected levels of the column ({', '.join(map(repr, levels))}), got {unknown[0]!r}"
+        elif self.one_of is not None or not all(isinstance(bound, expected) for bound in self.bounds.values()):
+            values = 'dates such as "2026-12-31"' if kind == "date" else "numbers"
+            yield f"expected at_least, above, at_most or below, with {values}"
+        elif {"at_least", "above"} <= self.bounds.keys() or {"at_most", "below"} <= self.bounds.keys():
+            yield "expected at most one lower and one upper bound"
+        elif len(self.bounds) == 2:
+            low, high = map(bound_value, self.bounds.values())
+            strict = len({"above", "below"} & self.bounds.keys())
+            is_empty = low > high or (low == high and strict > 0)
+            if kind == "date":  # dates are whole days, so each strict bound excludes one
+                is_empty = high - low < strict
+            if is_empty:
+                yield f"no value meets {self.describe('it')}: expected the lower bound below the upper one"
+
+
+def bound_value(bound: float | date) -> float:
+    """Return a bound as parsed cells hold it: a date becomes its ordinal day."""
+    return float(bound.toordinal()) if isinstance(bound, date) else bound
+
+
+def describe_criteria(criteria: Mapping[str, Criterion]) -> str:
+    """Return all criteria as one phrase; empty if there are none."""
+    return "; ".join(criteria[name].describe(name) for name in sorted(criteria))
+
+
+def _drop_empty(criteria: dict[str, Criterion]) -> dict[str, Criterion]:
+    """Leave out criteria without a condition, so that `--set table.include.age={}` removes one."""
+    return {name: each for name, each in criteria.items() if each.bounds or each.one_of is not None}
+
+
+Criteria = Annotated[dict[Text, Criterion], AfterValidator(_drop_empty)]
+
+
+class Baseline(Document):
+    """Makes a statistics study measure means, and count by group."""
+
+    by: Text | None = None
+    """The category whose levels are the groups."""

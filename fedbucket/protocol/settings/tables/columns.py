@@ -1,0 +1,80 @@
+"""The kinds of column in `[table.columns]`."""
+
+import re
+from datetime import UTC, date, datetime
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, Field
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings.fields import Label, Magnitude, Number, Text, absent_unless_used
+
+_LONGEST_FORMAT = 100  # characters
+
+
+def _check_date_format(form: str) -> str:
+    """Refuse a format that cannot read what it writes. It would fail only at a site that has a date to read."""
+    try:
+        if len(form) > _LONGEST_FORMAT:
+            raise ValueError("too long")
+        if form != "excel":
+            datetime.strptime(datetime(2001, 12, 31, tzinfo=UTC).strftime(form), form)
+    except (ValueError, re.error):
+        raise ValueError('expected a date format such as "%d.%m.%Y", with each directive once') from None
+    return form
+
+
+class Numeric(Document):
+    """A column of numbers."""
+
+    kind: Literal["numeric"]
+    label: Label | None = Field(None, exclude_if=absent_unless_used)
+    """What results call the column."""
+    range: tuple[Number, Number] | None = Field(None, exclude_if=absent_unless_used)
+    """The minimum and maximum, to which values are clipped. The additive model learns an omitted range."""
+    missing: Number | Literal["column"] | None = None
+    """How a missing value is encoded: as a number, or "column" for its own indicator; None for the range's middle."""
+    unit: Text | None = Field(None, exclude_if=absent_unless_used)
+    """The agreed unit, which results show, and which `check` prints beside a site's quartiles."""
+    plausible: tuple[Number, Number] | None = Field(None, exclude_if=absent_unless_used)
+    """Where most values are expected. `check` fails if most lie outside. It does not affect the model."""
+    centre: Number | None = Field(None, exclude_if=absent_unless_used)
+    """A typical value. With `scale`, it saves a private regression the budget for learning them."""
+    scale: Magnitude | None = Field(None, exclude_if=absent_unless_used)
+    """A typical distance from the centre."""
+    duration: Literal["days"] | None = Field(None, exclude_if=absent_unless_used)
+    """The unit in which the durations of a typed file are read. Without it, Parquet gives its stored ticks."""
+
+
+class Category(Document):
+    """A categorical column, of strings or numeric codes."""
+
+    kind: Literal["category"]
+    label: Label | None = Field(None, exclude_if=absent_unless_used)
+    """What results call the column."""
+    levels: Annotated[tuple[str, ...], Field(min_length=1)]
+    """The known categories. All others, and empty cells, share one more, unless "" is listed for empty cells."""
+    reference: str | None = Field(None, exclude_if=absent_unless_used)
+    """The level that a regression compares the others with; None takes the first. Of a target, the class coded as 0."""
+
+
+class Date(Document):
+    """A column of dates."""
+
+    kind: Literal["date"]
+    label: Label | None = Field(None, exclude_if=absent_unless_used)
+    """What results call the column."""
+    range: tuple[date, date] | None = Field(None, exclude_if=absent_unless_used)
+    """The first and last date, to which values are clipped. The additive model learns an omitted range."""
+    format: Annotated[Text, AfterValidator(_check_date_format)] | None = None
+    """How the dates are written, as in Python: "%d.%m.%Y"; None is 2026-12-31, with or without a time."""
+    missing: Literal["column"] | None = None
+    """As for a numeric column."""
+
+
+Column = Annotated[Numeric | Category | Date, Field(discriminator="kind")]
+
+
+def without_labels(column: Numeric | Category | Date) -> Numeric | Category | Date:
+    """Return a column without its label and its unit, which no computation reads."""
+    return column.model_copy(update={"label": None, "unit": None} if isinstance(column, Numeric) else {"label": None})

@@ -1,0 +1,74 @@
+"""What the settings know of one value of `table.model`: its section, its rules and its number of rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings.tables.columns import Category
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.settings.federation import FederationSettings
+    from fedbucket.protocol.settings.tables.table import Table
+
+RANGE_ROUNDS = 3  # histograms that zoom in on the numeric columns
+EVALUATION_ROUNDS = 2
+MODEL_EPSILON = 4.0  # of a study that fits a model, by default
+
+
+@dataclass(frozen=True)
+class ModelEntry:
+    """One value of `table.model`. A kind with rules of its own, or whose rounds depend on its settings, extends it.
+
+    Attributes:
+        tasks: the values of `table.task` that it takes.
+        uses_sums: whether clients upload bounded sums over their rows instead of trained weights.
+        learns_ranges: whether its first rounds learn the distributions of numbers and dates.
+        other_rounds: how many further rounds it has besides those of the setting `rounds`.
+        has_privacy: whether it can be fitted under differential privacy.
+        is_report: whether it publishes figures on all included rows instead of a model.
+        section: the class of its own settings, `[table.NAME]`, which it then requires.
+        section_kept_by: the other models that may have this section, because they describe this model's rows.
+        is_descriptive: whether it only describes the rows, so that criteria may leave a single class.
+        uses_all_rows: whether a table with its section holds out no rows.
+        groups_persons: whether its sums depend on which rows belong to one person, beyond their weights.
+        oldest_method: the lowest `table.method` that it has.
+        default_epsilon: the ε of a new study, unless the user sets one.
+    """
+
+    tasks: tuple[str, ...] = ("classification", "regression")
+    uses_sums: bool = True
+    learns_ranges: bool = False
+    other_rounds: int = 0
+    has_privacy: bool = True
+    is_report: bool = False
+    section: type[Document] | None = None
+    section_kept_by: tuple[str, ...] = ("statistics", "counts")
+    is_descriptive: bool = False
+    uses_all_rows: bool = False
+    groups_persons: bool = False
+    oldest_method: int = 1
+    default_epsilon: float = MODEL_EPSILON
+
+    def fixed_rounds(self, table: Table) -> int | None:
+        """Return the only value that the setting `rounds` may have; None if it is a choice."""
+        return 1 if self.is_report else None
+
+    def count_range_rounds(self, table: Table) -> int:
+        """Return how many first rounds learn the distributions of numbers and dates."""
+        has_numbers = any(not isinstance(column, Category) for column in table.columns.values())
+        return RANGE_ROUNDS if self.learns_ranges and has_numbers else 0
+
+    def count_extra_rounds(self, table: Table, is_private: bool) -> int:
+        """Return how many rounds a study has besides those of the setting `rounds`."""
+        return self.count_range_rounds(table) + self.other_rounds
+
+    def find_section_conflicts(self, table: Table) -> Iterator[str]:
+        """Yield the conflicts of a table that has this section and a valid target, each with its setting first."""
+        yield from ()
+
+    def find_study_conflicts(self, settings: FederationSettings, table: Table) -> Iterator[str]:
+        """Yield the conflicts between this model and the settings outside `[table]`, each with its setting first."""
+        yield from ()

@@ -1,0 +1,76 @@
+"""The values of `table.model`, each with its section, rules and rounds. Their code is named in `learners.kinds`."""
+
+from typing import TYPE_CHECKING, Literal
+
+from pydantic import Field, create_model
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings.fields import absent_unless_used
+from fedbucket.protocol.settings.tables.amounts import AdditiveEntry
+from fedbucket.protocol.settings.tables.encoder import CALIBRATION_ROUNDS, PREPARATION_ROUNDS, Encoder, EncoderEntry
+from fedbucket.protocol.settings.tables.model_entry import EVALUATION_ROUNDS, ModelEntry
+from fedbucket.protocol.settings.tables.regression import Glm, Survival
+from fedbucket.protocol.settings.tables.regression_entries import GlmEntry, RegressionEntry, SurvivalEntry
+from fedbucket.protocol.settings.tables.statistics import StatisticsEntry
+from fedbucket.protocol.settings.tables.validation import Validation, ValidationEntry
+
+NEWEST_METHOD = 2  # of `table.method`
+NEWEST_SOLVER = 2  # of `table.solver`
+COUNTS_EPSILON = 0.5  # of a study of counts alone, by default
+STATISTICS_EPSILON = 1.0
+VALIDATION_EPSILON = 2.0
+BINNING_ROUNDS = 2  # of boosted trees
+_MARGINAL_ROUNDS = 1  # of the additive model
+
+MODELS: dict[str, ModelEntry] = {
+    "additive": AdditiveEntry(learns_ranges=True, other_rounds=_MARGINAL_ROUNDS + EVALUATION_ROUNDS),
+    "logistic": ModelEntry(("classification",), uses_sums=False),
+    "linear": ModelEntry(("regression",), uses_sums=False),
+    "mlp": ModelEntry(uses_sums=False),
+    "statistics": StatisticsEntry(
+        learns_ranges=True, is_report=True, is_descriptive=True, default_epsilon=STATISTICS_EPSILON
+    ),
+    "counts": ModelEntry(
+        is_report=True, is_descriptive=True, groups_persons=True, oldest_method=2, default_epsilon=COUNTS_EPSILON
+    ),
+    "validation": ValidationEntry(
+        is_report=True, section=Validation, section_kept_by=(), oldest_method=2, default_epsilon=VALIDATION_EPSILON
+    ),
+    "trees": ModelEntry(other_rounds=BINNING_ROUNDS + EVALUATION_ROUNDS, has_privacy=False),
+    "encoder": EncoderEntry(
+        ("classification",),
+        other_rounds=PREPARATION_ROUNDS + CALIBRATION_ROUNDS + EVALUATION_ROUNDS,
+        section=Encoder,
+        section_kept_by=("statistics",),
+    ),
+    "glm": GlmEntry(section=Glm, uses_all_rows=True, groups_persons=True),
+    "survival": SurvivalEntry(("classification",), section=Survival, uses_all_rows=True, groups_persons=True),
+}
+SUM_MODELS = tuple(name for name, entry in MODELS.items() if entry.uses_sums)
+REPORTS = tuple(name for name, entry in MODELS.items() if entry.is_report)
+REGRESSIONS = tuple(name for name, entry in MODELS.items() if isinstance(entry, RegressionEntry))
+SECTIONS = {name: entry.section for name, entry in MODELS.items() if entry.section is not None}
+
+if TYPE_CHECKING:
+    ModelName = str
+
+    class ModelSections(Document):
+        """The sections that are read by name. Any other is in `Table.sections`."""
+
+        glm: Glm | None = None
+        survival: Survival | None = None
+        encoder: Encoder | None = None
+        validation: Validation | None = None
+
+else:
+    ModelName = Literal[tuple(MODELS)]
+    ModelSections = create_model(
+        "ModelSections",
+        __base__=Document,
+        **{name: (section | None, Field(None, exclude_if=absent_unless_used)) for name, section in SECTIONS.items()},
+    )
+
+
+def allows_section(model: str, section: str) -> bool:
+    """Return whether a table with this `model` may have `[table.SECTION]`."""
+    return model == section or model in MODELS[section].section_kept_by

@@ -1,0 +1,55 @@
+"""Whether the additive model has pairwise interactions. The rule reads public values only, and must never change."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from fedbucket.protocol.privacy.guarantee import gaussian_mu
+from fedbucket.protocol.settings.secure_aggregation import honest_noises
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.settings.federation import FederationSettings
+    from fedbucket.protocol.settings.tables.table import Table
+
+SCREENING_ROUNDS = 2
+MOST_INPUTS = 100  # screening all their pairs is an update of up to 10 MB
+MANY_ROWS = 10_000  # from here on, the number of steps limits the fit more than the noise does
+_FEWEST_ROWS = 2_500
+_FEWEST_ROWS_PER_NOISE = {"classification": 150.0, "regression": 50.0}
+
+
+def can_have_pairs(table: Table) -> bool:
+    """Return whether the table's model, target and inputs allow interactions."""
+    return table.model == "additive" and len(table.classes) <= 2 <= len(table.features) <= MOST_INPUTS
+
+
+def count_pair_rounds(settings: FederationSettings) -> int:
+    """Return how many rounds screen and fit interactions; 0 for a study without them."""
+    table = settings.table
+    if table is None or not table.pairs or not can_have_pairs(table):
+        return 0
+    rows = sum(entry.examples for entry in settings.client)
+    noise_sd = _estimate_noise(settings) * math.sqrt(math.comb(len(table.features), 2))
+    if table.pairs == "auto" and rows < max(_FEWEST_ROWS, _FEWEST_ROWS_PER_NOISE[table.task] * noise_sd):
+        return 0
+    return SCREENING_ROUNDS + settings.rounds * (2 if rows >= MANY_ROWS else 1)
+
+
+def find_pair_conflicts(table: Table) -> Iterator[str]:
+    """Yield the conflict of an additive model that must have interactions, and cannot."""
+    if table.pairs is True and table.model == "additive" and not can_have_pairs(table):
+        yield f"table.pairs: needs 2 to {MOST_INPUTS} inputs, and a number or two classes as the target: leave it out"
+
+
+def _estimate_noise(settings: FederationSettings) -> float:
+    """Return the standard deviation of the noise in a total over all clients that spends the whole budget."""
+    guarantee, masks = settings.guarantee, settings.secure_aggregation
+    if guarantee is None:
+        return 0.0
+    clients, quorum = len(settings.client), settings.round.quorum
+    shared_by = honest_noises(clients, quorum, masks.colluding, masks.best_threshold(clients, quorum)) if masks else 1
+    sensitivity = 2 if guarantee.adjacency == "replace-one" else 1
+    mu = float(f"{gaussian_mu(guarantee.epsilon, guarantee.delta):.9g}")  # the same on every machine
+    return sensitivity / mu * clients / math.sqrt(settings.asked * max(shared_by, 1))

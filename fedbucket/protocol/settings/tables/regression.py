@@ -1,0 +1,116 @@
+"""The sections `[table.glm]` and `[table.survival]`: models whose result is a table of coefficients."""
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Annotated, Any, Final, Literal
+
+from pydantic import Field
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings.fields import LARGEST, Identifier, Magnitude, Text, absent_unless_used
+
+Family = Literal["gaussian", "binomial", "poisson"]
+Ridge = Annotated[float, Field(ge=0, le=LARGEST)]
+Interactions = tuple[tuple[Text, Text], ...]
+
+FEWEST_PRIVATE_ROUNDS = 6  # half of them approach the solution, and half average it
+PRIVATE_ROUNDS = 25  # for which the coverage of versions 2 and 3 is measured
+NEWEST_VERSION = 3  # of a private fit
+WITHHOLDING_VERSION = 4  # of an exact fit that withholds aliased terms
+MOST_STEPS = 50  # of a time grid
+AUTO: Final = "auto"
+
+
+def choose_version(family: object, is_private: bool) -> int:
+    """Return the version of a new study: 3 only where it differs from 2, which members of 0.2.0 can run too."""
+    return NEWEST_VERSION if is_private and family in ("gaussian", "poisson") else 2
+
+
+class Regression(Document):
+    """What generalised linear models and survival models have in common."""
+
+    version: Literal[1, 2, 3, 4] = Field(1, exclude_if=lambda version: version == 1)
+    """The method. With privacy, version 2 estimates the fit of the pooled rows; version 1 weights rows by their inputs,
+    and is biased unless the model is exactly right. Without privacy, version 2 adds deviance, AIC and dispersion.
+    Version 3 differs only in a private fit of a number or a count, where it allows for a long tail. Version 4
+    differs only in an exact fit, which withholds the terms that it cannot separate, instead of failing."""
+    inputs: tuple[Text, ...] | None = Field(None, exclude_if=absent_unless_used)
+    """The columns that get coefficients, each as NAME or log(NAME); None takes all."""
+    main_input: Text | None = Field(None, exclude_if=absent_unless_used)
+    """The input that the study is about. Results lead with it. It does not affect the fit."""
+    interactions: Interactions = ()
+    """Pairs of inputs whose products are terms as well."""
+    site_effects: tuple[Identifier, ...] | Literal["auto"] = Field((), exclude_if=lambda sites: not sites)
+    """All clients, to give each an intercept of its own. The first is the reference. In a draft, "auto" stands for
+    whichever clients the study will have: see `resolve_site_effects`."""
+    robust: bool = Field(False, exclude_if=lambda robust: not robust)
+    """Whether an exact fit has sandwich standard errors. A private fit always has them."""
+    ridge: Ridge = 0.0
+    """λ: λ/2 times the squared coefficients is subtracted from the log-likelihood, with numbers standardised."""
+
+    def contradictions(self) -> Iterator[str]:
+        """Yield the conflicts within the section, each starting with the name of its setting."""
+        newer = {"inputs": self.inputs is not None, "site_effects": self.site_effects, "robust": self.robust}
+        if self.version == 1:
+            yield from (f"{name}: needs version = 2 in this section" for name, is_used in newer.items() if is_used)
+        for name, entries in (("inputs", self.inputs or ()), ("site_effects", self.site_effects)):
+            if len(set(entries)) < len(entries):
+                yield f"{name}: expected every name once"
+
+
+class Glm(Regression):
+    """A generalised linear model with its family's canonical link."""
+
+    family: Family
+    exposure: Text | None = None
+    """With "poisson": the numeric column whose logarithm is the offset."""
+
+
+class Survival(Regression):
+    """Time to an event, with right censoring. `table.target` distinguishes an event from censoring."""
+
+    time: Text
+    """The numeric column with the time to the event or to censoring."""
+    event: Text
+    """The level of the target that stands for an event."""
+    grid: Annotated[tuple[Magnitude, ...], Field(min_length=1, max_length=MOST_STEPS)]
+    """The increasing times at which curves are estimated. With privacy, hazards are constant between them."""
+    group: Text | None = None
+    """The category for whose levels separate curves are estimated."""
+    ties: Literal["efron", "breslow"] = "efron"
+    horizon: Magnitude | None = Field(None, exclude_if=absent_unless_used)
+    """The time of the grid at which the answer states survival. It does not affect the fit."""
+    fine_grid: bool = Field(False, exclude_if=lambda is_fine: not is_fine)
+    """Whether the grid was chosen regardless of the events per step. Reviews of an exact study then warn."""
+
+
+def source_column(name: str, columns: Collection[str]) -> str:
+    """Return the column that an input is computed from: "age" for "age" and for "log(age)"."""
+    is_logarithm = name not in columns and name.startswith("log(") and name.endswith(")")
+    return name[len("log(") : -1] if is_logarithm else name
+
+
+def order_sites(examples: Mapping[str, int]) -> tuple[str, ...]:
+    """Return `site_effects` for clients with these declared examples. The largest is the reference."""
+    reference = max(sorted(examples), key=examples.__getitem__)
+    return (reference, *sorted(examples.keys() - {reference}))
+
+
+def resolve_site_effects(content: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return unvalidated settings with the clients instead of `site_effects = "auto"`, or none if they cannot apply.
+
+    So a draft stays valid when its roster or its privacy changes, and published settings never have that value.
+    """
+    table, clients, privacy = (content.get(name) for name in ("table", "client", "privacy"))
+    if not isinstance(table, dict) or not isinstance(clients, list):
+        return content
+    entries = [each for each in clients if isinstance(each, dict) and isinstance(each.get("examples"), int)]
+    examples = {str(each.get("id")): each["examples"] for each in entries}
+    is_exact = isinstance(privacy, dict) and privacy.get("mechanism") == "none"
+    for model in ("glm", "survival"):
+        section = table.get(model)
+        if isinstance(section, dict) and section.get("site_effects") == AUTO:
+            is_fitted = table.get("model") == model and section.get("inputs") != [] and section.get("version", 1) != 1
+            is_stratified = model == "survival" and is_exact
+            sites = order_sites(examples) if is_fitted and not is_stratified and len(examples) > 1 else ()
+            table = table | {model: section | {"site_effects": sites}}
+    return {**content, "table": table}

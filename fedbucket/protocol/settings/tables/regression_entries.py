@@ -1,0 +1,148 @@
+"""The rules and the rounds of `table.model = "glm"` and `"survival"`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from fedbucket.protocol.settings.tables.columns import Category, Numeric
+from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS, ModelEntry
+from fedbucket.protocol.settings.tables.regression import (
+    AUTO,
+    FEWEST_PRIVATE_ROUNDS,
+    WITHHOLDING_VERSION,
+    Glm,
+    Regression,
+    source_column,
+)
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.settings.federation import FederationSettings
+    from fedbucket.protocol.settings.tables.table import Table
+
+MOMENT_ROUNDS = 2  # of an exact fit: the means, then the variances
+_TOTALS_ROUNDS = 1  # of a private fit
+_CURVE_ROUNDS = 1
+
+
+class RegressionEntry(ModelEntry):
+    """What generalised linear models and survival models share."""
+
+    def count_range_rounds(self, table: Table) -> int:
+        return RANGE_ROUNDS if table.unscaled else 0
+
+    def count_extra_rounds(self, table: Table, is_private: bool) -> int:
+        return self.count_range_rounds(table) + _TOTALS_ROUNDS if is_private else MOMENT_ROUNDS
+
+    def find_study_conflicts(self, settings: FederationSettings, table: Table) -> Iterator[str]:
+        sites, setting = table.regression.site_effects, f"table.{table.model}.site_effects"
+        if sites and table.survival and settings.guarantee is None:
+            yield f"{setting}: without privacy, Cox's model is stratified by site already: remove it"
+        elif sites == AUTO or (sites and sorted(sites) != settings.roster):
+            yield f"{setting}: expected the id of every client ({', '.join(settings.roster)}), the reference first"
+        if settings.guarantee is not None:
+            yield from _find_privacy_conflicts(settings, table)
+
+
+class GlmEntry(RegressionEntry):
+    """A generalised linear model."""
+
+    def find_section_conflicts(self, table: Table) -> Iterator[str]:
+        glm = table.glm
+        assert glm is not None, "the table has this section"
+        if not table.features:
+            yield "table.glm.inputs: expected at least one input"
+        yield from _find_term_conflicts(table, glm, "glm")
+        yield from _find_family_conflicts(table, glm)
+
+
+class SurvivalEntry(RegressionEntry):
+    """A survival model. Without inputs it has one round, which counts the events for its curves."""
+
+    def fixed_rounds(self, table: Table) -> int | None:
+        return _CURVE_ROUNDS if table.has_only_curves else None
+
+    def count_extra_rounds(self, table: Table, is_private: bool) -> int:
+        if table.has_only_curves:
+            return 0
+        return super().count_extra_rounds(table, is_private) + _CURVE_ROUNDS
+
+    def find_section_conflicts(self, table: Table) -> Iterator[str]:
+        survival = table.survival
+        assert survival is not None, "the table has this section"
+        if not table.features and survival.inputs is None:
+            yield "table.survival.inputs: is missing: for survival curves alone, set inputs = []"
+        yield from _find_term_conflicts(table, survival, "survival")
+        if survival.site_effects and not _list_inputs(table, survival):
+            yield "table.survival.site_effects: needs an input: curves are not adjusted"
+        if not isinstance(table.columns.get(survival.time), Numeric):
+            yield f"table.survival.time: expected a numeric column, got {survival.time!r}"
+        if len(table.classes) != 2 or survival.event not in table.classes:
+            yield f"table.survival.event: expected one of two levels of {table.target!r}, got {survival.event!r}"
+        if list(survival.grid) != sorted(set(survival.grid)):
+            yield "table.survival.grid: expected increasing times"
+        if survival.horizon not in (None, *survival.grid):
+            yield f"table.survival.horizon: expected one of the times of the grid, got {survival.horizon:g}"
+        group = survival.group
+        if group is not None and (group == table.target or not isinstance(table.columns.get(group), Category)):
+            yield f"table.survival.group: expected a category other than the target, got {group!r}"
+
+
+def _list_inputs(table: Table, section: Regression) -> set[str]:
+    return table.features.keys() - {table.exposure} if section.inputs is None else set(section.inputs)
+
+
+def _find_term_conflicts(table: Table, section: Regression, model: str) -> Iterator[str]:
+    if table.version == 1:
+        yield f'table.version: "{model}" needs version 2'
+    yield from (f"table.{model}.{mistake}" for mistake in section.contradictions())
+    inputs = _list_inputs(table, section)
+    if table.per_site and table.is_regression:
+        yield from _find_per_site_conflicts(section, inputs, model)
+    for name in sorted(inputs):
+        source = source_column(name, table.columns)
+        if source not in table.features or source == table.exposure == name:
+            yield f"table.{model}.inputs: expected names of [table.columns] other than the outcome's, got {name!r}"
+        elif source != name and not isinstance(table.columns[source], Numeric):
+            yield f"table.{model}.inputs: {name} expects a numeric column, which {source!r} is not"
+    if section.main_input is not None and section.main_input not in inputs:
+        expected = ", ".join(sorted(inputs)) or "there is none"
+        yield f"table.{model}.main_input: expected one of the inputs ({expected}), got {section.main_input!r}"
+    if any(first == second or not {first, second} <= inputs for first, second in section.interactions):
+        yield f"table.{model}.interactions: expected pairs of two different inputs"
+    elif len({frozenset(pair) for pair in section.interactions}) < len(section.interactions):
+        yield f"table.{model}.interactions: expected every pair once"
+
+
+def _find_per_site_conflicts(section: Regression, inputs: set[str], model: str) -> Iterator[str]:
+    if section.version < WITHHOLDING_VERSION:
+        yield f"table.{model}.version: per-site estimates need version = {WITHHOLDING_VERSION}"
+    if section.main_input is None and len(inputs) != 1:
+        yield f"table.{model}.main_input: is missing: per-site estimates are those of the main input"
+    if any(section.main_input in pair for pair in section.interactions):
+        yield f"table.{model}.interactions: per-site estimates need a main input without an interaction"
+
+
+def _find_family_conflicts(table: Table, glm: Glm) -> Iterator[str]:
+    if len(table.classes) != (2 if glm.family == "binomial" else 0):
+        expected = "a target with two levels" if glm.family == "binomial" else "a numeric target"
+        yield f'table.glm.family: "{glm.family}" expects {expected}, which {table.target!r} is not'
+    if glm.exposure is not None and glm.family != "poisson":
+        yield 'table.glm.exposure: needs family = "poisson"'
+    elif glm.exposure is not None and not isinstance(table.features.get(glm.exposure), Numeric):
+        yield f"table.glm.exposure: expected a numeric column beside the target, got {glm.exposure!r}"
+
+
+def _find_privacy_conflicts(settings: FederationSettings, table: Table) -> Iterator[str]:
+    if table.per_site:
+        yield 'table.per_site: the estimates of a regression are per site only with privacy.mechanism = "none"'
+    if settings.rounds < FEWEST_PRIVATE_ROUNDS and not table.has_only_curves:
+        yield f"rounds: a private regression needs at least {FEWEST_PRIVATE_ROUNDS}, got {settings.rounds}"
+    if table.person is not None and not settings.protects_persons:
+        yield 'privacy.unit: expected "person" with table.person, or the intervals would take its rows as independent'
+    target = table.columns.get(table.target)
+    if isinstance(target, Numeric) and (target.range is None or (table.family == "poisson" and target.range[1] <= 0)):
+        yield (
+            f"table.columns.{table.target}.range: differential privacy needs an agreed bound on the response, such as "
+            "range = [0, 30]. Choose it wide enough: values beyond it are clipped, which biases the estimates"
+        )

@@ -1,0 +1,27 @@
+"""The rounds of `table.model = "statistics"`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedbucket.protocol.settings.tables.columns import Category
+from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS, ModelEntry
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.settings.tables.table import Table
+
+QUANTILE_ROUNDS = 4  # of exact statistics, before their last round
+
+
+class StatisticsEntry(ModelEntry):
+    """Noised statistics first learn the ranges that are not agreed. Exact ones search for the quantiles instead."""
+
+    def count_range_rounds(self, table: Table) -> int:
+        numbers = [column for column in table.columns.values() if not isinstance(column, Category)]
+        return RANGE_ROUNDS if any(column.range is None for column in numbers) else 0
+
+    def count_extra_rounds(self, table: Table, is_private: bool) -> int:
+        if is_private or table.method == 1:
+            return self.count_range_rounds(table)
+        has_numbers = any(not isinstance(column, Category) for column in table.columns.values())
+        return QUANTILE_ROUNDS if has_numbers else 0

@@ -1,0 +1,287 @@
+"""The `[table]` section: the agreed schema of all clients' tables, for the built-in table models.
+
+A row's encoding depends only on this section (`fedbucket/tables/rows/encoding.py`), so that no row affects another.
+"""
+
+import math
+from collections.abc import Iterator
+from typing import Any, Literal
+
+from pydantic import Field
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings.fields import Noun, Text, absent_unless_used
+from fedbucket.protocol.settings.tables.cohort import Baseline, Criteria
+from fedbucket.protocol.settings.tables.columns import Category, Column, Date, Numeric, without_labels
+from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS, ModelEntry
+from fedbucket.protocol.settings.tables.models import (
+    MODELS,
+    NEWEST_METHOD,
+    REGRESSIONS,
+    SECTIONS,
+    ModelName,
+    ModelSections,
+)
+from fedbucket.protocol.settings.tables.regression import Family, Glm, Survival, source_column
+from fedbucket.protocol.settings.tables.statistics import QUANTILE_ROUNDS
+from fedbucket.protocol.settings.tables.table_conflicts import find_conflicts
+
+__all__ = [
+    "NEWEST_METHOD",
+    "QUANTILE_ROUNDS",
+    "RANGE_ROUNDS",
+    "REGRESSIONS",
+    "Category",
+    "Column",
+    "Date",
+    "Numeric",
+    "Table",
+]
+
+MOST_SITE_EFFECTS = 200  # of the additive model: each is a row and a column of its curvature
+FEWEST_PATTERNS = 200  # combinations of inputs, below which a fifth of them is no fair sample
+
+
+class Table(ModelSections):
+    """The agreed schema of the clients' tables, and the model to fit, with that model's own section."""
+
+    version: Literal[1, 2] = Field(1, exclude_if=lambda version: version == 1)
+    """How rows are read and split. Version 2 normalises cells, follows the `[file]` section of each client,
+    and divides identical rows between training and the held-out set."""
+    method: Literal[1, 2] = Field(1, exclude_if=lambda method: method == 1)
+    """What a model that is fitted from sums measures about its rows. Method 2 counts the rows that are left out, places
+    the bins of evaluations and statistics more robustly, and computes statistics on all rows."""
+    holdout: Literal["divided", "inputs", "secret"] = Field("divided", exclude_if=lambda rule: rule == "divided")
+    """Which rows version 2 holds out (`tables.holdout`). "secret" decides by a hash with each site's own key, and is
+    the rule of new studies. The two others are kept for started ones."""
+    task: Literal["classification", "regression"]
+    target: Text
+    """The column that the model predicts."""
+    outcome_required: bool = Field(True, exclude_if=lambda is_required: is_required)
+    """Whether statistics and counts leave out the rows without a target, as every other study does."""
+    model: ModelName
+    """The model to fit, or the figures to publish: a name in `MODELS`."""
+    pairs: bool | Literal["auto"] = Field(False, exclude_if=lambda pairs: not pairs)
+    """Whether the additive model has pairwise interactions. "auto" decides by the declared rows and the noise."""
+    site_effects: bool = Field(False, exclude_if=lambda site_effects: not site_effects)
+    """Whether the additive model has an effect per site. A regression has this setting in its own section."""
+    link: Literal["identity", "log"] = Field("identity", exclude_if=lambda link: link == "identity")
+    """With "log", the additive model's effects are factors of an amount, and a negative amount counts as 0."""
+    exposure_column: Text | None = Field(None, exclude_if=absent_unless_used)
+    """The time or size to which predictions are proportional under the log link. Its logarithm is an offset."""
+    never_negative: bool = Field(False, exclude_if=lambda never_negative: not never_negative)
+    """Whether a prediction model gives 0 instead of a negative number. A GLM does not read it."""
+    event_first: bool = Field(False, exclude_if=lambda event_first: not event_first)
+    """Whether predictions list two classes in the reverse order of their levels. The fit does not read it."""
+    solver: Literal[1, 2] = Field(1, exclude_if=lambda solver: solver == 1)
+    """How the private additive model fits three classes or more. Solver 1 can diverge, and is kept for started
+    studies."""
+    person: Text | None = Field(None, exclude_if=absent_unless_used)
+    """The column that identifies a person. It is never an input, a person is held out as a whole, and rows without it
+    are left out. With privacy.unit = "person", ε holds for all rows of a person together."""
+    noun: Noun | None = Field(None, exclude_if=absent_unless_used)
+    """What results call one row: "patient", or "child/children" with an irregular plural."""
+    ignore: tuple[str, ...] = ()
+    """Columns that the model never sees, though files may have them: identifiers, free text."""
+    learned: tuple[str, ...] = ()
+    """Columns whose range or levels were taken from a client's data, and are not agreed yet."""
+    per_site: bool = Field(False, exclude_if=lambda per_site: not per_site)
+    """Whether statistics, counts, a validation or an exact regression also publish each site's own figures."""
+    include: Criteria = Field({}, exclude_if=lambda criteria: not criteria)
+    """The inclusion criteria, by column. A row that fails one, or lacks its value, is left out."""
+    baseline: Baseline | None = Field(None, exclude_if=absent_unless_used)
+    """What a statistics study adds for its baseline table. Other models do not read it."""
+    columns: dict[Text, Column]
+
+    @property
+    def entry(self) -> ModelEntry:
+        """The rules and rounds of its model."""
+        return MODELS[self.model]
+
+    @property
+    def sections(self) -> dict[str, Document]:
+        """The models' own sections that it has, by name."""
+        return {name: getattr(self, name) for name in SECTIONS if getattr(self, name) is not None}
+
+    @property
+    def outcome(self) -> str | None:
+        """The target, if a row needs a value in it. Otherwise it is a column like any other."""
+        return self.target if self.outcome_required or not self.entry.is_descriptive else None
+
+    @property
+    def features(self) -> dict[str, Any]:
+        """The columns that the model sees, by name, in the order of their names. An encoder's model sees none."""
+        if self.encoder is not None:
+            return {}
+        outcomes = (self.target, self.survival.time if self.survival else None)
+        names = self.columns.keys() - outcomes
+        section = self.glm or self.survival
+        if self.is_regression and section is not None and section.inputs is not None:
+            names &= {self.exposure, *(source_column(name, self.columns) for name in section.inputs)}
+        return {name: self.columns[name] for name in sorted(names)}
+
+    @property
+    def embedded(self) -> list[str]:
+        """The column of texts or image paths that an encoder reads, if there is one."""
+        return [self.encoder.column] if self.encoder else []
+
+    @property
+    def inputs(self) -> list[str]:
+        """The names of the columns that a prediction needs."""
+        return [*self.features, *self.embedded]
+
+    @property
+    def has_log_link(self) -> bool:
+        """Whether it is an additive model of the logarithm of the target's mean."""
+        return self.model == "additive" and self.link == "log"
+
+    @property
+    def has_solver_choice(self) -> bool:
+        """Whether a private fit of its model reads `solver`."""
+        return self.model == "additive" and len(self.classes) > 2
+
+    @property
+    def has_only_curves(self) -> bool:
+        """Whether it is a survival model without inputs, whose one round counts events."""
+        return self.is_regression and self.survival is not None and self.survival.inputs == ()
+
+    @property
+    def is_regression(self) -> bool:
+        """Whether the result is a table of coefficients. Such a model holds out no rows."""
+        return self.model in REGRESSIONS
+
+    @property
+    def holds_out_rows(self) -> bool:
+        """Whether a fifth of the rows is kept from the training rounds. A regression and its statistics use all."""
+        if self.holdout == "inputs" and self.person is None and self.has_few_patterns:
+            return False
+        if self.entry.is_report and self.method > 1:
+            return False
+        return not any(MODELS[name].uses_all_rows for name in self.sections)
+
+    @property
+    def needs_persons(self) -> bool:
+        """Whether a sum depends on which rows belong to one person, beyond their weights."""
+        return self.person is not None and self.entry.groups_persons
+
+    @property
+    def has_few_patterns(self) -> bool:
+        """Whether the inputs are categories with so few combinations that each is a large part of the rows."""
+        columns = self.features.values()
+        if self.encoder or not all(isinstance(column, Category) for column in columns):
+            return False
+        return math.prod(len(column.levels) for column in columns) < FEWEST_PATTERNS
+
+    @property
+    def divides_identical_rows(self) -> bool:
+        """Whether a row's set depends on how many identical rows the file has."""
+        is_split_by_row = self.holds_out_rows and self.version > 1 and self.person is None
+        return is_split_by_row and self.holdout == "divided" and self.encoder is None
+
+    @property
+    def regression(self) -> Glm | Survival:
+        """The section of a model with `is_regression`."""
+        section = self.glm or self.survival
+        assert section is not None, "the settings require the model's section"
+        return section
+
+    @property
+    def family(self) -> Family | None:
+        """The family of a generalised linear model."""
+        return self.glm.family if self.glm else None
+
+    @property
+    def exposure(self) -> str | None:
+        """The column with a Poisson model's exposure."""
+        return self.glm.exposure if self.glm else None
+
+    @property
+    def positive_class(self) -> str:
+        """The class, of two, whose odds or hazard a regression models."""
+        reference = getattr(self.columns[self.target], "reference", None)
+        return self.survival.event if self.survival else self.classes[0 if reference == self.classes[1] else 1]
+
+    @property
+    def non_negative(self) -> list[str]:
+        """The columns of times, exposures and counts."""
+        names = (self.survival and self.survival.time, self.exposure, self.family == "poisson" and self.target)
+        return [name for name in names if isinstance(name, str)]
+
+    @property
+    def risk_column(self) -> str | None:
+        """The column of predicted risks, which lie from 0 to 1."""
+        return self.validation.column if self.validation and self.classes else None
+
+    @property
+    def unscaled(self) -> list[str]:
+        """The numeric and date inputs without an agreed centre and scale."""
+        numbers = {name: column for name, column in self.features.items() if not isinstance(column, Category)}
+        return [name for name, column in numbers.items() if getattr(column, "scale", None) is None]
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The levels of the target; empty for a regression."""
+        target = self.columns[self.target]
+        return target.levels if isinstance(target, Category) else ()
+
+    @property
+    def output_classes(self) -> tuple[str, ...]:
+        """The classes in the order in which users get their probabilities."""
+        return self.classes[::-1] if self.reverses_outputs else self.classes
+
+    @property
+    def reverses_outputs(self) -> bool:
+        """Whether `event_first` applies."""
+        return self.event_first and len(self.classes) == 2
+
+    @property
+    def read_columns(self) -> list[str]:
+        """The columns that a client's file must have."""
+        return sorted(self.columns) + self.embedded + ([self.person] if self.person else [])
+
+    @property
+    def uses_sums(self) -> bool:
+        """Whether clients upload bounded sums over their rows (`exchange.sums`) instead of trained weights."""
+        return self.entry.uses_sums
+
+    @property
+    def range_rounds(self) -> int:
+        """How many first rounds learn the distributions of numbers and dates."""
+        return self.entry.count_range_rounds(self)
+
+    @property
+    def extra_rounds(self) -> int:
+        """How many rounds a private federation has besides those of the setting `rounds`."""
+        return self.entry.count_extra_rounds(self, is_private=True)
+
+    @property
+    def exact_extra_rounds(self) -> int:
+        """The same without privacy."""
+        return self.entry.count_extra_rounds(self, is_private=False)
+
+    def has_site_effects(self, sites: int) -> bool:
+        """Return whether its model has an effect for each of so many sites."""
+        if self.is_regression:
+            return bool(self.regression.site_effects)
+        return self.model == "additive" and self.site_effects and 1 < sites <= MOST_SITE_EFFECTS
+
+    def without_labels(self) -> "Table":
+        """Return the table without its noun, and its columns' labels and units. A model fits both alike."""
+        columns = {name: without_labels(column) for name, column in self.columns.items()}
+        return self.model_copy(update={"noun": None, "columns": columns})
+
+    def included_levels(self, name: str) -> list[int]:
+        """Return the indices of a category's levels that the inclusion criteria admit."""
+        column = self.columns[name]
+        assert isinstance(column, Category), "only a category has levels"
+        admitted = self.include[name].one_of if name in self.include else None
+        return [index for index, level in enumerate(column.levels) if admitted is None or level in admitted]
+
+    def possible_levels(self, name: str) -> list[int]:
+        """Return the `included_levels`, and the index of all other texts if a used row can have one."""
+        other = len(getattr(self.columns[name], "levels", ()))
+        return self.included_levels(name) + ([] if name == self.outcome or name in self.include else [other])
+
+    def contradictions(self) -> Iterator[str]:
+        """Yield the conflicts within the section. The properties above assume that there are none."""
+        return find_conflicts(self)

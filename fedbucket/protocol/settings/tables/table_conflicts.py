@@ -1,0 +1,118 @@
+"""The settings within `[table]` that contradict each other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from fedbucket.protocol.settings.fields import SMALLEST
+from fedbucket.protocol.settings.tables.amounts import find_amount_conflicts
+from fedbucket.protocol.settings.tables.cohort import MAX_GROUPS
+from fedbucket.protocol.settings.tables.columns import Category, Numeric
+from fedbucket.protocol.settings.tables.models import MODELS, NEWEST_METHOD, REGRESSIONS, REPORTS, allows_section
+from fedbucket.protocol.settings.tables.pairs import find_pair_conflicts
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.settings.tables.table import Table
+
+
+def find_conflicts(table: Table) -> Iterator[str]:
+    """Yield each conflict, with the name of its setting first."""
+    for name, column in table.columns.items():
+        if isinstance(column, Numeric) and column.plausible and not _rises(*column.plausible):
+            yield f"table.columns.{name}.plausible: expected the minimum first, then a larger maximum"
+        if isinstance(column, Category):
+            if len(set(column.levels)) < len(column.levels):
+                yield f"table.columns.{name}.levels: expected every level once"
+            if column.reference not in (None, *column.levels):
+                yield f"table.columns.{name}.reference: expected one of its levels, got {column.reference!r}"
+        elif column.range is None:
+            if not table.uses_sums:
+                yield f'table.columns.{name}.range: is missing: "{table.model}" does not learn it'
+        elif not _rises(*column.range):
+            yield f"table.columns.{name}.range: expected the minimum first, then a larger maximum"
+        elif isinstance(column, Numeric) and column.range[1] - column.range[0] < SMALLEST:
+            yield f"table.columns.{name}.range: expected a width of at least {SMALLEST:g}"
+        if isinstance(column, Numeric) and column.duration and table.version == 1:
+            yield f"table.columns.{name}.duration: needs table.version = 2"
+        if isinstance(column, Numeric) and (column.centre is None) != (column.scale is None):
+            yield f"table.columns.{name}: expected both centre and scale, or neither"
+    if unknown := [name for name in table.learned if name not in table.columns]:
+        yield f"table.learned: expected names of [table.columns], got {', '.join(unknown)}"
+    if twice := [name for name in table.ignore if name in table.columns]:
+        yield f"table.ignore: expected names that are not in [table.columns], got {', '.join(twice)}"
+    if table.person is not None and table.person in table.columns:
+        yield f"table.person: {table.person!r} identifies persons and cannot be an input: remove it from the columns"
+    if table.holdout != "divided" and table.version == 1:
+        yield "table.holdout: needs table.version = 2"
+    if table.person is not None and table.version == 1:
+        yield "table.person: needs table.version = 2"
+    yield from _criteria_conflicts(table)
+    yield from _baseline_conflicts(table)
+    yield from _section_conflicts(table)
+    if table.target not in table.columns:
+        yield f"table.target: expected one of [table.columns], got {table.target!r}"
+    elif len(table.columns) + len(table.embedded) < 2:
+        yield "table.columns: expected at least one column besides the target"
+    else:
+        yield from _task_conflicts(table)
+        yield from _method_conflicts(table)
+        yield from find_pair_conflicts(table)
+        yield from find_amount_conflicts(table)
+        for name in table.sections:
+            yield from MODELS[name].find_section_conflicts(table)
+
+
+def _task_conflicts(table: Table) -> Iterator[str]:
+    kind = table.columns[table.target].kind
+    if kind != (expected := "category" if table.task == "classification" else "numeric"):
+        yield f'table.target: a {table.task} takes a column of kind "{expected}", {table.target!r} is of "{kind}"'
+    elif table.classes and len(table.classes) < 2:
+        yield f"table.columns.{table.target}.levels: expected two classes or more, got only {table.classes[0]!r}"
+    if table.task not in table.entry.tasks:
+        fitting = (name for name, entry in MODELS.items() if table.task in entry.tasks and not entry.is_report)
+        yield f"table.model: expected one of {', '.join(fitting)} for a {table.task}, got {table.model!r}"
+
+
+def _criteria_conflicts(table: Table) -> Iterator[str]:
+    for name, criterion in table.include.items():
+        if (column := table.columns.get(name)) is None:
+            yield f"table.include: expected names of [table.columns], got {name!r}"
+        elif mistakes := list(criterion.contradictions(column.kind, getattr(column, "levels", ()))):
+            yield from (f"table.include.{name}: {mistake}" for mistake in mistakes)
+        elif isinstance(column, Category) and criterion.one_of and not table.entry.is_descriptive:
+            if name == table.target and len(set(criterion.one_of)) < 2:
+                yield f"table.include.{name}: leaves one class of the target: expected two or more"
+            elif column.reference not in (None, *criterion.one_of):
+                yield f"table.include.{name}: leaves out the reference level {column.reference!r}: choose another"
+
+
+def _baseline_conflicts(table: Table) -> Iterator[str]:
+    if table.baseline is None or (name := table.baseline.by) is None:
+        return
+    categories = [each for each, column in table.columns.items() if isinstance(column, Category)]
+    if name not in categories:
+        yield f"table.baseline.by: expected a category ({', '.join(categories) or 'there is none'}), got {name!r}"
+    elif (groups := len(table.included_levels(name))) > MAX_GROUPS:
+        yield f"table.baseline.by: expected at most {MAX_GROUPS} levels, and {name!r} has {groups}"
+
+
+def _method_conflicts(table: Table) -> Iterator[str]:
+    if table.per_site and not (table.entry.is_report or table.is_regression):
+        yield f"table.per_site: needs one of {', '.join((*REPORTS, *REGRESSIONS))} as table.model"
+    if table.method < table.entry.oldest_method:
+        yield f'table.method: "{table.model}" needs method = {NEWEST_METHOD}'
+    elif table.method == 1 and table.per_site:
+        yield f"table.method: per-site results need method = {NEWEST_METHOD}"
+
+
+def _section_conflicts(table: Table) -> Iterator[str]:
+    if table.entry.section is not None and table.model not in table.sections:
+        yield f'table.{table.model}: is missing: table.model = "{table.model}" needs this section'
+    for name in table.sections:
+        if not allows_section(table.model, name):
+            yield f'table.{name}: belongs to table.model = "{name}": remove it'
+
+
+def _rises(low: Any, high: Any) -> bool:
+    return bool(low < high)

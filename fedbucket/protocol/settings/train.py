@@ -1,0 +1,70 @@
+"""The `[train]` section: local training in one round."""
+
+from collections.abc import Iterator
+from math import cos, pi
+from typing import Annotated, Literal, Self
+
+from pydantic import Field
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings.fields import Count, Positive
+
+OptimizerName = Literal["sgd", "adam", "adamw"]
+BatchNormChoice = Literal["auto", "stored", "group"]
+
+
+class TrainSettings(Document):
+    """Local training in one round."""
+
+    optimizer: OptimizerName = "sgd"
+    learning_rate: Positive
+    momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
+    local_epochs: Count = 1
+    batch_size: Count | None = None
+    """Examples per step; None for full-batch steps."""
+    gradient_clip: Positive | None = None
+    """The largest L2 norm of a step's gradient. It serves stability, not privacy."""
+    proximal_mu: Annotated[float, Field(ge=0)] = 0.0
+    """FedProx: μ/2·‖w − global‖² is added to the loss (Li et al. 2020)."""
+    seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
+    """Seeds the initial weights and the batch order, but never the privacy noise."""
+    weight_decay: Annotated[float, Field(ge=0)] = Field(0.0, exclude_if=lambda decay: decay == 0)
+    """An L2 penalty with "sgd" and "adam"; decoupled from the gradient with "adamw" (Loshchilov and Hutter, 2019)."""
+    schedule: Literal["constant", "linear", "cosine"] = Field("constant", exclude_if=lambda kind: kind == "constant")
+    """How the learning rate falls towards 0 over the rounds after the warm-up."""
+    warmup_rounds: Annotated[int, Field(ge=0)] = Field(0, exclude_if=lambda rounds: rounds == 0)
+    """The first rounds, over which the learning rate rises linearly."""
+    micro_batch: Count | None = Field(None, exclude_if=lambda size: size is None)
+    """A step's gradient is accumulated over at most so many examples at a time; None computes it at once."""
+    precision: Literal["full", "bfloat16"] = Field("full", exclude_if=lambda kind: kind == "full")
+    """With "bfloat16", forward passes run under autocast. The weights keep their dtype."""
+    batch_norm: BatchNormChoice = Field("auto", exclude_if=lambda choice: choice == "auto")
+    """Under differential privacy: stored statistics, GroupNorm, or the former where they are trained."""
+    untrained: tuple[str, ...] = Field((), exclude_if=lambda patterns: not patterns)
+    """Names or patterns of tensors that no gradient trains. A server optimizer only averages them."""
+    tied: tuple[Annotated[tuple[str, ...], Field(min_length=2)], ...] = Field((), exclude_if=lambda groups: not groups)
+    """With trainer = "external": groups of names that stand for one weight, which is clipped and noised once."""
+
+    def list_conflicts(self, unit: str | None) -> Iterator[str]:
+        """Yield the settings that would have no effect under a unit of privacy; None stands for no privacy."""
+        tied_names = [name for group in self.tied for name in group]
+        if len(set(tied_names)) < len(tied_names):
+            yield "train.tied: expected each name once: put all names of one weight into one group"
+        if unit == "example" and self.micro_batch is not None:
+            yield 'train.micro_batch: does not apply to unit "example": set micro_batch in client.toml instead'
+        if unit == "example" and self.precision != "full":
+            yield 'train.precision: expected "full" with unit "example", whose gradients are clipped one by one'
+
+    @property
+    def has_schedule(self) -> bool:
+        """Whether the learning rate differs between rounds."""
+        return self.schedule != "constant" or self.warmup_rounds > 0
+
+    def for_round(self, round_: int, rounds: int) -> Self:
+        """Return the settings with the learning rate of one of `rounds` rounds, counted from 0. It is never 0."""
+        if round_ < self.warmup_rounds:
+            factor = (round_ + 1) / (self.warmup_rounds + 1)
+        else:
+            done = (round_ - self.warmup_rounds) / max(1, rounds - self.warmup_rounds)
+            factor = {"constant": 1.0, "linear": 1 - done, "cosine": (1 + cos(pi * done)) / 2}[self.schedule]
+        return self.model_copy(update={"learning_rate": self.learning_rate * factor})

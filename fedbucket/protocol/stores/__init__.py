@@ -1,0 +1,100 @@
+"""Object stores: one small protocol, one module per backend, and `open_store`, which selects the backend by URL."""
+
+from collections.abc import Sequence
+from functools import partial
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from fedbucket.protocol.errors import AlreadyExists, DifferentContent, NotFound, SettingsError
+from fedbucket.protocol.stores import urls
+from fedbucket.protocol.stores.cached import locate
+from fedbucket.protocol.stores.protocol import (
+    ANY_SIZE,
+    READ_LIMIT,
+    ObjectInfo,
+    PrunableStore,
+    Readable,
+    Store,
+    Writer,
+    is_key,
+)
+from fedbucket.protocol.stores.together import is_remote, request_together
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.settings import Identity  # not at run time: the settings import this package
+
+__all__ = [
+    "ANY_SIZE",
+    "READ_LIMIT",
+    "ObjectInfo",
+    "PrunableStore",
+    "Readable",
+    "Store",
+    "Writer",
+    "any_exists",
+    "exists",
+    "is_key",
+    "open_store",
+    "put",
+]
+
+
+def open_store(url: str, identities: "Sequence[Identity]" = ()) -> PrunableStore:
+    """Return the bucket at `url`; raises SettingsError for an unknown scheme or an invalid bucket name.
+
+    `exchange.stores.urls` lists the schemes. A cloud URL may end with a prefix, which is then prepended to every key. A
+    memory URL gives the same bucket each time it is opened in this process. Each SDK finds its own credentials and
+    endpoint, as its module describes. An identity is used instead if its `bucket` is the URL, or a prefix of it up to a
+    slash. The longest match wins.
+    """
+    expected = urls.examples(lambda scheme: f"{scheme.example}[/prefix]" if scheme.extra else scheme.example)
+    if (found := urls.split(url)) is None:
+        raise SettingsError("store", [f"{url!r}: expected {expected}"])
+    scheme, bucket, prefix = found
+    try:
+        # Imported lazily: an SDK is a large part of a function's cold start, and is installed only where needed.
+        module: Any = import_module(f"{__name__}.{scheme.module}")
+        store: PrunableStore = module.open_url(url, bucket, prefix, _find_identity(url, scheme, identities))
+    except ValueError as error:  # from an SDK, or from an invalid path
+        raise SettingsError("store", [f"{url!r}: expected {expected}: {error}"]) from error
+    except ModuleNotFoundError as error:
+        extra = urls.extra_of(str(error.name)) or scheme.extra
+        raise SettingsError("store", [f"{url!r}: {error.name} is missing: pip install 'fedbucket[{extra}]'"]) from error
+    return store
+
+
+def _find_identity(url: str, scheme: urls.Scheme, identities: "Sequence[Identity]") -> "Identity | None":
+    path = f"{url.rstrip('/')}/"
+    fitting = [
+        each for each in identities if each.trust in scheme.trusts and path.startswith(f"{each.bucket.rstrip('/')}/")
+    ]
+    return max(fitting, key=lambda each: len(each.bucket), default=None)
+
+
+def put(store: Store, key: str, data: bytes) -> None:
+    """Create an object. Finding the same bytes already there counts as success.
+
+    Raises:
+        DifferentContent: the key holds other bytes.
+    """
+    try:
+        store.create(key, data)
+    except AlreadyExists:
+        if store.read(key, limit=max(READ_LIMIT, len(data))) != data:
+            raise DifferentContent(f"{key} in {store.url} already exists with different content") from None
+
+
+def exists(store: Store, key: str) -> bool:
+    """Return whether an object has that key."""
+    try:
+        locate(store, key)
+    except NotFound:
+        return False
+    return True
+
+
+def any_exists(store: Store, keys: Sequence[str]) -> bool:
+    """Return whether an object has one of these keys."""
+    if not is_remote(store):
+        return any(exists(store, key) for key in keys)
+    return any(request_together(store, partial(exists, store), keys))

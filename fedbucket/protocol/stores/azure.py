@@ -1,0 +1,349 @@
+"""`az://account/container[/prefix]`: Azure Blob Storage, through azure-storage-blob.
+
+Credentials come from an identity in the settings, or else from azure-identity's DefaultAzureCredential. For the account
+that AZURE_STORAGE_CONNECTION_STRING names, that string is used instead (Azurite, sovereign clouds, access by key). A
+string without a key or a signature, such as `AccountName=a;BlobEndpoint=https://a.blob.core.chinacloudapi.cn`, sets
+only the endpoint. A version is an ETag.
+"""
+
+import base64
+import json
+import os
+import re
+import uuid
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from email.utils import formatdate, parsedate_to_datetime
+from functools import cache
+from typing import Any, BinaryIO
+
+from azure.core import MatchConditions
+from azure.core.credentials import TokenCredential
+from azure.core.exceptions import (
+    AzureError,
+    ClientAuthenticationError,
+    HttpResponseError,
+    ResourceExistsError,
+    ServiceRequestError,
+    ServiceResponseError,
+)
+from azure.core.pipeline import Pipeline
+from azure.core.pipeline.policies import BearerTokenCredentialPolicy
+from azure.core.pipeline.transport import HttpRequest, RequestsTransport
+from azure.identity import DefaultAzureCredential
+from azure.storage.blob import BlobBlock, BlobPrefix, BlobServiceClient
+from requests import Session
+from urllib3.exceptions import HTTPError
+
+from fedbucket.protocol.errors import NotFound, StoreError
+from fedbucket.protocol.settings.identity import AzureInAzure, GoogleInAzure
+from fedbucket.protocol.stores import azure_in_azure
+from fedbucket.protocol.stores.cloud import CloudStore, Entry, Page, Protection
+from fedbucket.protocol.stores.parts import PART, Ranged, Upload
+from fedbucket.protocol.stores.retries import CONNECT, READ, WRONG_CLOCK, Fault, date_of
+from fedbucket.protocol.stores.spool import Spool
+from fedbucket.protocol.stores.transport import stream_uploads
+from fedbucket.protocol.stores.urls import EMULATED_BUCKET, describe_missing_emulator
+
+_Identity = GoogleInAzure | AzureInAzure
+
+PUT_BLOB_LIMIT = 5000 * 2**20  # bytes: the most that Azure accepts in one Put Blob
+_ONLY_NEW: dict[str, Any] = {"match_condition": MatchConditions.IfMissing}
+_CLOCK_TOLERANCE = 15 * 60  # seconds by which Azure lets a request's date differ from its own
+_SCOPE = "https://storage.azure.com/.default"
+_QUEUE = re.compile(r"https?://(?:[\d.:]+/)?(\w+)[^/]*/([\w-]+)")  # an emulator has the account in the path
+_TIMEOUTS: dict[str, Any] = {"connection_timeout": CONNECT, "read_timeout": READ}
+_CLIENT: dict[str, Any] = {
+    **_TIMEOUTS,
+    "retry_total": 0,
+    "max_single_put_size": PUT_BLOB_LIMIT,  # always one Put Blob, never the SDK's blocks with index-based names
+}
+
+
+def open_url(url: str, bucket: str, prefix: str, identity: _Identity | None) -> "AzureStore":
+    """Return the container at `url`."""
+    account, _, container = bucket.partition("/")
+    connection = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "")  # noqa: TID251 - read as the SDKs do
+    if container == EMULATED_BUCKET and f"AccountName={account};" not in connection:
+        raise StoreError(describe_missing_emulator(url))
+    return AzureStore(account, container, prefix, identity)
+
+
+def clear_queue(url: str) -> None:
+    """Remove all messages of a storage queue, such as `https://account.queue.core.windows.net/queue`.
+
+    Raises:
+        StoreError: the URL is invalid, the queue is missing or unreachable, or the permission is missing.
+    """
+    if (found := _QUEUE.fullmatch(url)) is None:
+        raise StoreError(f"{url}: expected the URL of a queue, such as https://account.queue.core.windows.net/queue")
+    account, queue = found.groups()
+    try:
+        AzureStore(account, queue).clear_queue(url)
+    except NotFound as error:
+        raise StoreError(f"{url}: there is no such queue") from error
+
+
+class AzureStore(CloudStore):
+    """A container of Azure Blob Storage."""
+
+    taken = frozenset({412, "BlobAlreadyExists", "UnauthorizedBlobOverwrite"})
+    faults = (AzureError, HTTPError, OSError)
+    single = 64 * 2**20  # a larger stream is spooled to a temporary file
+
+    def __init__(self, account: str, container: str, prefix: str = "", identity: _Identity | None = None) -> None:
+        super().__init__(f"az://{account}/{container}", prefix)
+        client = self._call("", lambda: _connect(account, _credential(identity)), StoreError)
+        self._container = client.get_container_client(container)
+        self._reader = _reader(self._container.credential)
+
+    def _fault(self, error: Exception) -> Fault:
+        if not isinstance(error, HttpResponseError):
+            dropped = isinstance(error, ServiceRequestError | ServiceResponseError | HTTPError | OSError)
+            return Fault(0 if dropped else 400, type(error).__name__)
+        response: Any = error.response
+        header_code = response.headers.get("x-ms-error-code") if response else None
+        code = getattr(error, "error_code", None) or header_code or type(error).__name__
+        if code == "InvalidBlockList":  # another writer's commit or put has discarded our blocks
+            return Fault(404, code)
+        if code == "AuthenticationFailed" and _is_clock_wrong(response):
+            return Fault(403, WRONG_CLOCK)
+        without_login = isinstance(error, ClientAuthenticationError) and error.status_code != 403
+        status = 401 if without_login else error.status_code
+        # Without a response or an error code (which our own identity errors have), no credentials were found.
+        found_none = code == ClientAuthenticationError.__name__ and not response
+        return Fault(status or 0, str(getattr(code, "value", code)), "az login" if found_none else None)
+
+    def _put(self, name: str, data: bytes, mark: str) -> str:
+        blob = self._container.get_blob_client(name)
+        try:
+            with _taken_before_denied(blob):
+                return _version(blob.upload_blob(data, metadata={"mark": mark}, **_ONLY_NEW)["etag"])
+        except ResourceExistsError:
+            if blob.exists():
+                raise
+        # A crashed writer's uncommitted blocks can block a Put Blob of that name for a week, but not a block upload.
+        blocks = _Blocks(blob, mark)
+        blocks.send(data)
+        return blocks.finish()
+
+    def _overwrite(self, name: str, file: BinaryIO, size: int) -> None:
+        blob, blocks = self._container.get_blob_client(name), []
+        for _ in range(0, size, PART):
+            block = base64.b64encode(uuid.uuid4().bytes).decode()
+            blob.stage_block(block, file.read(PART))
+            blocks.append(BlobBlock(block))
+        blob.commit_block_list(blocks)
+
+    def _head(self, name: str) -> Entry:
+        clock = _Clock()
+        found = self._container.get_blob_client(name).get_blob_properties(raw_response_hook=clock)
+        return _entry(found, clock.now, (found.metadata or {}).get("mark", ""))
+
+    @contextmanager
+    def _range(self, name: str, wanted: str, version: str | None) -> Iterator[Ranged]:
+        headers = {
+            "x-ms-range": wanted,
+            "x-ms-version": self._container.api_version,
+            "x-ms-date": formatdate(usegmt=True),
+        }
+        if version is not None:
+            headers["If-Match"] = f'"{version}"'
+        request = HttpRequest("GET", self._container.get_blob_client(name).url, headers)
+        answer = self._reader.run(request, stream=True).http_response
+        with answer.internal_response as response:  # the underlying `requests` response
+            if answer.status_code >= 400:
+                raise HttpResponseError(response=answer)
+            yield Ranged(answer.headers.get("Content-Range", ""), response.raw)
+
+    def _page(self, prefix: str, delimiter: str, token: str | None) -> Page:
+        clock = _Clock()
+        listing: Any
+        if delimiter:
+            listing = self._container.walk_blobs(prefix, delimiter=delimiter, raw_response_hook=clock)
+        else:
+            listing = self._container.list_blobs(prefix, raw_response_hook=clock)
+        pages = listing.by_page(token)
+        found = list(next(pages, ()))
+        entries = [_entry(item, clock.now) for item in found if not isinstance(item, BlobPrefix)]
+        return Page(entries, [item.name for item in found if isinstance(item, BlobPrefix)], pages.continuation_token)
+
+    def _remove(self, name: str) -> None:
+        self._container.delete_blob(name)
+
+    def clear_queue(self, url: str) -> None:
+        """Remove all messages of a queue of this account."""
+
+        def clear() -> None:
+            headers = {"x-ms-version": self._container.api_version, "x-ms-date": formatdate(usegmt=True)}
+            answer = self._reader.run(HttpRequest("DELETE", f"{url}/messages", headers)).http_response
+            if answer.status_code >= 400:
+                raise HttpResponseError(response=answer)
+
+        self._retry("", clear)
+
+    def caller(self) -> str:
+        credential = self._container.credential
+        if not hasattr(credential, "get_token"):
+            return "whoever has the account's key"
+        payload = self._call("", lambda: credential.get_token(_SCOPE).token, StoreError).split(".")[1]
+        claims = json.loads(base64.urlsafe_b64decode(payload + "=" * (-len(payload) % 4)))
+        return str(claims.get("upn") or claims.get("oid") or claims.get("sub"))
+
+    def _protection(self, name: str) -> Protection:
+        found: Any = self._container.get_blob_client(name).get_blob_properties()
+        return Protection(found.version_id is not None)
+
+    def _upload(self, name: str, size: int, mark: str) -> Upload:
+        blob = self._container.get_blob_client(name)
+        return _PutBlob(blob, self._reader, mark) if size <= PUT_BLOB_LIMIT else _Blocks(blob, mark)
+
+
+class _PutBlob:
+    """One Put Blob, streamed from a spool. It needs the add permission only; blocks need write, which may overwrite.
+
+    The request is built here because the SDK reads a whole Put Blob into memory.
+    """
+
+    def __init__(self, blob: Any, pipeline: Pipeline[HttpRequest, Any], mark: str) -> None:
+        self._blob, self._pipeline, self._mark, self._spool = blob, pipeline, mark, Spool()
+
+    def send(self, part: bytes) -> None:
+        self._spool.append(part)
+
+    def finish(self) -> None:
+        headers = {
+            "Content-Length": str(self._spool.size),
+            "Content-Type": "application/octet-stream",
+            "If-None-Match": "*",
+            "x-ms-blob-type": "BlockBlob",
+            "x-ms-date": formatdate(usegmt=True),
+            "x-ms-meta-mark": self._mark,
+            "x-ms-version": self._blob.api_version,
+        }
+        request = HttpRequest("PUT", self._blob.url, headers)
+        request.set_streamed_data_body(self._spool.rewind())
+        answer = self._pipeline.run(request).http_response
+        if answer.status_code == 409 and not self._blob.exists():  # uncommitted blocks hold the name, as in `_put`
+            blocks = _Blocks(self._blob, self._mark)
+            for part in self._spool.read_parts(PART):
+                blocks.send(part)
+            blocks.finish()
+        elif answer.status_code != 201:
+            with _taken_before_denied(self._blob):
+                raise HttpResponseError(response=answer)
+
+    def abort(self) -> None:
+        """Nothing to do: an incomplete Put Blob leaves nothing."""
+
+    def close(self) -> None:
+        self._spool.close()
+
+
+class _Blocks:
+    """A block upload. Random block names keep two writers apart; Azure drops uncommitted blocks after a week."""
+
+    def __init__(self, blob: Any, mark: str) -> None:
+        self._blob, self._mark, self._ids = blob, mark, list[str]()
+
+    def send(self, part: bytes) -> None:
+        block = base64.b64encode(uuid.uuid4().bytes).decode()
+        with _taken_before_denied(self._blob, otherwise="StagedBlocksDenied"):
+            self._blob.stage_block(block, part)
+        self._ids.append(block)
+
+    def finish(self) -> str:
+        blocks = [BlobBlock(each) for each in self._ids]
+        with _taken_before_denied(self._blob):
+            return _version(self._blob.commit_block_list(blocks, metadata={"mark": self._mark}, **_ONLY_NEW)["etag"])
+
+    def abort(self) -> None:
+        """Nothing to do: only a commit could remove uncommitted blocks."""
+
+    def close(self) -> None:
+        """Nothing to release."""
+
+
+@contextmanager
+def _taken_before_denied(blob: Any, otherwise: str | None = None) -> Iterator[None]:
+    """In this context, report a 403 on an existing blob as "already exists".
+
+    Azure may check permissions before the precondition, and then denies an add-only caller the replacement.
+
+    Args:
+        otherwise: the error code to report for a 403 on a blob that does not exist; None keeps Azure's own.
+    """
+    try:
+        yield
+    except HttpResponseError as error:
+        denied: Any = error
+        if error.status_code == 403:
+            code = "BlobAlreadyExists" if blob.exists() else otherwise
+            if code is not None:
+                denied.error_code = code
+        raise
+
+
+class _Clock:
+    """A response hook that keeps the last response's headers, for the store's clock."""
+
+    headers: Mapping[str, str]
+
+    def __call__(self, answer: Any) -> None:
+        self.headers = answer.http_response.headers
+
+    @property
+    def now(self) -> float:
+        return date_of(self.headers)
+
+
+def _is_clock_wrong(response: Any) -> bool:
+    """Compare the dates of a request and its response. Azure names the cause only in a body, which HEAD lacks."""
+    sent = response.request.headers.get("x-ms-date")
+    if sent is None or "date" not in response.headers:
+        return False
+    skew = parsedate_to_datetime(sent).timestamp() - date_of(response.headers)
+    return abs(skew) > _CLOCK_TOLERANCE
+
+
+def _credential(identity: _Identity | None) -> TokenCredential | None:
+    if identity is None:
+        return None
+    if isinstance(identity, AzureInAzure):
+        return azure_in_azure.credential(identity.tenant, identity.client)
+    from fedbucket.protocol.stores import google_in_azure  # only a cross-cloud identity needs Google's package
+
+    return google_in_azure.credential(identity.tenant, identity.client)
+
+
+def _connect(account: str, credential: TokenCredential | None) -> BlobServiceClient:
+    text = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "")  # noqa: TID251 - read as the SDKs do
+    settings = dict(part.partition("=")[::2] for part in text.split(";"))
+    if settings.get("AccountName") != account:
+        url = f"https://{account}.blob.core.windows.net"
+        return BlobServiceClient(url, credential or _default_credential(), session=stream_uploads(Session()), **_CLIENT)
+    if not credential and not {"AccountKey", "SharedAccessSignature"} & set(settings):
+        credential = _default_credential()
+    return BlobServiceClient.from_connection_string(text, credential, session=stream_uploads(Session()), **_CLIENT)
+
+
+@cache
+def _default_credential() -> DefaultAzureCredential:
+    """Return this process's own credential. All buckets share it, and so its cached token."""
+    return DefaultAzureCredential(**_TIMEOUTS)
+
+
+def _reader(credential: Any) -> Pipeline[HttpRequest, Any]:
+    """Return a pipeline that authorises requests as the SDK does. A signature in the URL needs no policy."""
+    if hasattr(credential, "get_token"):
+        credential = BearerTokenCredentialPolicy(credential, _SCOPE)
+    transport = RequestsTransport(session=stream_uploads(Session()), **_TIMEOUTS)
+    return Pipeline(transport, [credential] if credential else [])
+
+
+def _entry(found: Any, now: float, mark: str = "") -> Entry:
+    return Entry(found.name, found.size, _version(found.etag), found.last_modified.timestamp(), now, mark)
+
+
+def _version(etag: str) -> str:
+    return etag.strip('"')

@@ -1,0 +1,29 @@
+"""Keyless access to another Azure tenant for a managed identity, through a multi-tenant application.
+
+The function's platform issues a token (AZURE_CLIENT_ID selects the identity), and the bucket's tenant exchanges it for
+an access token of the application.
+"""
+
+import os
+from contextlib import suppress
+from functools import cache
+
+from azure.core.exceptions import AzureError, ClientAuthenticationError
+from azure.identity import ManagedIdentityCredential
+
+from fedbucket.protocol.stores.entra_exchange import AUDIENCE, NO_AZURE_TOKEN, FederatedCredential
+from fedbucket.protocol.stores.retries import CONNECT, READ
+
+
+@cache
+def credential(tenant: str, client: str) -> FederatedCredential:
+    """Return the credential, which all buckets of this process share."""
+    identity_id = os.environ.get("AZURE_CLIENT_ID")  # noqa: TID251 - read as Azure's default chain does
+    identity = ManagedIdentityCredential(client_id=identity_id, connection_timeout=CONNECT, read_timeout=READ)
+
+    def fetch_assertion() -> str:
+        with suppress(AzureError, ValueError):
+            return str(identity.get_token(f"{AUDIENCE}/.default").token)
+        raise ClientAuthenticationError(NO_AZURE_TOKEN)
+
+    return FederatedCredential(tenant, client, fetch_assertion)

@@ -1,0 +1,57 @@
+"""Keyless access to Google Cloud for an Azure managed identity, through a workload identity pool.
+
+The function's platform issues a token (AZURE_CLIENT_ID selects the identity, if there are several), and Google's
+security token service exchanges it for an access token.
+"""
+
+import os
+from contextlib import suppress
+from functools import cache
+from threading import Lock
+from typing import Any
+
+from azure.core.exceptions import AzureError
+from azure.identity import ManagedIdentityCredential
+from google.auth.exceptions import RefreshError
+from google.auth.identity_pool import Credentials, SubjectTokenSupplier
+from google.cloud import storage
+
+from fedbucket.protocol.stores.retries import CONNECT, READ
+
+_JWT = "urn:ietf:params:oauth:token-type:jwt"
+
+
+class AzureInGoogleCredential(Credentials):
+    """Caches both tokens until shortly before they expire. Concurrent threads request them only once."""
+
+    def __init__(self, provider: str, resource: str) -> None:
+        supplier = _ManagedIdentity(f"{resource}/.default")
+        # Set the scopes now. Otherwise each client copies the credential, and requests its own token.
+        super().__init__(  # type: ignore[no-untyped-call]
+            provider, _JWT, subject_token_supplier=supplier, scopes=storage.Client.SCOPE
+        )
+        self._lock = Lock()
+
+    def before_request(self, request: Any, method: str, url: str, headers: Any) -> None:
+        with self._lock:
+            super().before_request(request, method, url, headers)  # type: ignore[no-untyped-call]
+
+
+class _ManagedIdentity(SubjectTokenSupplier):
+    """Supplies the managed identity's token, which is cached until shortly before it expires."""
+
+    def __init__(self, scope: str) -> None:
+        which = os.environ.get("AZURE_CLIENT_ID")  # noqa: TID251 - read as Azure's default chain does
+        self._scope = scope
+        self._azure = ManagedIdentityCredential(client_id=which, connection_timeout=CONNECT, read_timeout=READ)
+
+    def get_subject_token(self, context: Any, request: Any) -> str:
+        with suppress(AzureError, ValueError):
+            return str(self._azure.get_token(self._scope).token)
+        raise RefreshError("Error code no_azure_token")  # not running in Azure, or the function lacks this identity
+
+
+@cache
+def credential(provider: str, resource: str) -> AzureInGoogleCredential:
+    """Return the credential, which all buckets of this process share."""
+    return AzureInGoogleCredential(provider, resource)

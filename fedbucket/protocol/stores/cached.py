@@ -1,0 +1,171 @@
+"""A view of a store that saves one step of a round from repeating requests.
+
+Objects are created once, so an object that a step has seen keeps its content for the rest of that step. Content from an
+earlier step is used only after the store has reported the same version again, and only if that version is unforgeable.
+
+Absence, listings and the store's clock are never cached: `stat`, `list` and `folders` always ask the store. Private
+keys and checkpoints are never kept.
+"""
+
+from collections import OrderedDict
+from collections.abc import Hashable, Iterator
+from contextlib import AbstractContextManager
+from threading import Lock
+from typing import NamedTuple
+
+from fedbucket.protocol.errors import NotFound
+from fedbucket.protocol.stores.protocol import READ_LIMIT, ObjectInfo, Readable, Store, Writer
+
+SMALL_OBJECT = 2**20  # bytes that take about as long to download as one more request
+_HEAD_BYTES = 2**14  # kept of a larger object: the header of a weight file with about 150 tensors
+_CAPACITY = 16 * 2**20  # bytes: a small share of the memory of the smallest function
+_ENTRY_OVERHEAD = 512  # bytes for an entry's key and bookkeeping
+
+
+class ContentCache:
+    """The contents that one process keeps between steps. The least recently used ones are evicted first."""
+
+    def __init__(self, capacity: int = _CAPACITY) -> None:
+        self._free_bytes = capacity
+        self._contents: OrderedDict[Hashable, bytes] = OrderedDict()
+        self._lock = Lock()
+
+    def get(self, address: Hashable) -> bytes | None:
+        """Return the content at `address`; None if it is unknown or was evicted."""
+        with self._lock:
+            content = self._contents.get(address)
+            if content is not None:
+                self._contents.move_to_end(address)
+            return content
+
+    def add(self, address: Hashable, content: bytes) -> None:
+        """Keep `content`, and evict others until the capacity is met."""
+        with self._lock:
+            if address in self._contents:
+                return
+            self._contents[address] = content
+            self._free_bytes -= len(content) + _ENTRY_OVERHEAD
+            while self._free_bytes < 0:
+                _, evicted = self._contents.popitem(last=False)
+                self._free_bytes += len(evicted) + _ENTRY_OVERHEAD
+
+
+class Located(NamedTuple):
+    """The fields of `ObjectInfo` that do not depend on the store's clock."""
+
+    size: int
+    version: str
+    forgeable: bool
+
+
+def locate(store: Readable, key: str) -> Located:
+    """Return an object's size and version, without a request if the current step has seen it; raises NotFound."""
+    if isinstance(store, StepView):
+        return store.locate(key)
+    info = store.stat(key)
+    return Located(info.size, info.version, info.forgeable)
+
+
+class StepView:
+    """A store for the duration of one step. Create a new view for each step, with the same `cache`.
+
+    Attributes:
+        inner: the store that gets the requests.
+    """
+
+    def __init__(self, store: Store, cache: ContentCache) -> None:
+        self.url = store.url
+        self.inner: Store = store.inner if isinstance(store, StepView) else store
+        self._cache = cache
+        self._confirmed: dict[str, ObjectInfo] = {}  # the unforgeable versions that the store reported in this step
+        self._downloaded: set[str] = set()
+        self._this_step = object()  # stands for the unknown version of an object that was read without one
+
+    def locate(self, key: str) -> Located:
+        """See the function `locate`."""
+        info = self._confirmed.get(key) or self.stat(key)
+        return Located(info.size, info.version, info.forgeable)
+
+    def stat(self, key: str) -> ObjectInfo:
+        try:
+            info = self.inner.stat(key)
+        except NotFound:
+            self._confirmed.pop(key, None)
+            raise
+        if not info.forgeable:
+            self._confirmed[key] = info
+        return info
+
+    def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        for info in self.inner.list(prefix):
+            if not info.forgeable:
+                self._confirmed[info.key] = info
+            yield info
+
+    def folders(self) -> Iterator[str]:
+        return self.inner.folders()
+
+    def create(self, key: str, data: bytes) -> str:
+        version = self.inner.create(key, data)
+        self._keep(key, version, data)
+        return version
+
+    def writer(self, key: str, size: int) -> AbstractContextManager[Writer]:
+        return self.inner.writer(key, size)
+
+    def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
+        info = self._confirmed.get(key)
+        if info is not None and version in (None, info.version):
+            cached_as: Hashable = info.version
+            version = info.version
+        elif version is None:
+            cached_as = self._this_step
+        else:
+            return self.inner.read(key, version, limit)
+
+        content = self._cache.get((self.url, key, cached_as))
+        if content is None or len(content) > limit:
+            content = self.inner.read(key, version, limit)
+            self._keep(key, cached_as, content)
+        return content
+
+    def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
+        end = offset + len(buffer)
+        head = self._find_head(key, version, end)
+        if head is None:
+            self.inner.read_into(key, offset, buffer, version)
+        else:
+            buffer[:] = memoryview(head)[offset:end]
+
+    def _find_head(self, key: str, version: str | None, end: int) -> bytes | None:
+        """Return all of a small object, or the start of a large one; None if the store must serve bytes up to `end`."""
+        info = self._confirmed.get(key)
+        if info is None or info.version != version or _is_secret(key):
+            return None
+        is_small = info.size <= SMALL_OBJECT
+        length = info.size if is_small else _HEAD_BYTES
+        if end > length:
+            return None
+
+        address = (self.url, key, version) if is_small else (self.url, key, version, "head")
+        head = self._cache.get(address)
+        # Download at most once per step. Otherwise, every range of a cohort that exceeds the cache would repeat it.
+        if head is None and key not in self._downloaded:
+            self._downloaded.add(key)
+            head = self._download_head(info, length)
+            self._cache.add(address, head)
+        return head
+
+    def _download_head(self, info: ObjectInfo, length: int) -> bytes:
+        head = bytearray(length)
+        self.inner.read_into(info.key, 0, memoryview(head), info.version)
+        return bytes(head)
+
+    def _keep(self, key: str, version: Hashable, content: bytes) -> None:
+        if len(content) <= SMALL_OBJECT and not _is_secret(key):
+            self._cache.add((self.url, key, version), bytes(content))
+
+
+def _is_secret(key: str) -> bool:
+    """Return whether an object is a private key or derives from rows without noise. Its deletion must be final."""
+    return key.endswith(".key") or "/checkpoints/" in key

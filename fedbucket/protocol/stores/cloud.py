@@ -1,0 +1,340 @@
+"""The store contract for all clouds, built on a few primitives that each backend implements with its SDK.
+
+The SDKs' own retries are disabled. Only this module retries, so that it knows when a response was lost.
+"""
+
+import uuid
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Set
+from contextlib import AbstractContextManager, contextmanager, suppress
+from copy import copy
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO, ClassVar, Self, TypeVar
+
+from fedbucket.protocol.errors import (
+    AccessDenied,
+    AlreadyExists,
+    NotFound,
+    ObjectTooLarge,
+    Refused,
+    StoreError,
+    StoreUnavailable,
+    VersionMismatch,
+)
+from fedbucket.protocol.stores.network_faults import explain_network_fault
+from fedbucket.protocol.stores.parts import PART, Parts, Ranged, Upload, fill
+from fedbucket.protocol.stores.protocol import ANY_SIZE, READ_LIMIT, ObjectInfo, Writer, check_key, check_prefix, is_key
+from fedbucket.protocol.stores.retries import Fault, failure, with_retries
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True)
+class Entry:
+    """An object's metadata, by its full name. `mark` is the random token that its creator stored with it.
+
+    `forgeable` is as in `ObjectInfo`.
+    """
+
+    name: str
+    size: int
+    version: str
+    created: float
+    now: float
+    mark: str = ""
+    forgeable: bool = False
+
+
+@dataclass(frozen=True)
+class Protection:
+    """A bucket's protection against data loss. A field is None if the store does not report it to the caller.
+
+    Attributes:
+        versions: whether a replaced or deleted object is kept as a version.
+        soft_delete, retention: the days for which a deleted object can be restored, and for which no object can be
+            deleted.
+    """
+
+    versions: bool | None
+    soft_delete: int | None = None
+    retention: int | None = None
+
+
+@dataclass(frozen=True)
+class Page:
+    """One page of a listing. `token` requests the next page, if there is one."""
+
+    entries: list[Entry]
+    folders: list[str]
+    token: str | None
+
+
+class CloudStore(ABC):
+    """A bucket behind an SDK.
+
+    Attributes:
+        taken: the HTTP statuses and error codes with which the store reports a failed precondition.
+        faults: the exceptions that its SDK raises.
+        single: the size in bytes up to which a streamed object is buffered and sent in one request.
+    """
+
+    taken: ClassVar[Set[int | str]]
+    faults: ClassVar[tuple[type[Exception], ...]]
+    single: ClassVar[int] = PART
+
+    def __init__(self, url: str, prefix: str) -> None:
+        self.url = f"{url}/{prefix}" if prefix else url
+        self._root = f"{check_key(prefix)}/" if prefix else ""
+        self._takes_any_name = False
+        self._real_folders: set[str] = set()  # seen to hold an object, and not only a console's folder marker
+
+    def with_any_names(self) -> Self:
+        """Return a view that also lists and reads objects whose names are not keys, such as a client's data."""
+        view = copy(self)
+        view._takes_any_name = True
+        return view
+
+    @abstractmethod
+    def _fault(self, error: Exception) -> Fault: ...
+
+    @abstractmethod
+    def _put(self, name: str, data: bytes, mark: str) -> str: ...
+
+    @abstractmethod
+    def _head(self, name: str) -> Entry: ...
+
+    @abstractmethod
+    def _range(self, name: str, wanted: str, version: str | None) -> AbstractContextManager[Ranged]: ...
+
+    @abstractmethod
+    def _page(self, prefix: str, delimiter: str, token: str | None) -> Page: ...
+
+    @abstractmethod
+    def _remove(self, name: str) -> object: ...
+
+    @abstractmethod
+    def _upload(self, name: str, size: int, mark: str) -> Upload: ...
+
+    @abstractmethod
+    def caller(self) -> str:
+        """Return the caller's identity in the cloud. It may be unknown before the first request."""
+
+    @abstractmethod
+    def _protection(self, name: str) -> Protection: ...
+
+    def _overwrite(self, name: str, file: BinaryIO, size: int) -> None:
+        raise StoreError(f"{self.url}: this store cannot replace an object: write a local file, and upload it")
+
+    def upload_data(self, key: str, path: Path) -> None:
+        """Upload a member's own data file, which replaces an earlier object in one step or not at all.
+
+        This is not part of `Store`: the objects of the protocol are never replaced.
+        """
+
+        def attempt() -> None:
+            with path.open("rb") as file:
+                self._overwrite(self._name(key), file, path.stat().st_size)
+
+        self._retry(key, attempt, AccessDenied)
+
+    def protection(self, key: str) -> Protection:
+        """Return the bucket's protection against loss; raises AccessDenied if the caller may only read objects.
+
+        Args:
+            key: a newly created object, because Azure reveals versioning only on such an object.
+        """
+        return self._retry("", partial(self._protection, self._name(key)))
+
+    def find_missing_trigger(self, key: str) -> str | None:
+        """Return why a new object at `key` would trigger nothing; "" if it would, None if the store cannot tell.
+
+        Raises:
+            AccessDenied: the caller may only read objects.
+        """
+        return None
+
+    def refuses_overwrite(self, key: str) -> bool:
+        """Create a probe object at `key`, try to replace it, and return whether the store refused."""
+        with suppress(AlreadyExists):
+            self.create(key, b"")
+        with suppress(AlreadyExists, AccessDenied):
+            self.create(key, b"x")
+            return False
+        return True
+
+    def create(self, key: str, data: bytes) -> str:
+        name, mark = self._name(key), uuid.uuid4().hex
+        return self._create_once(key, mark, lambda: self._put(name, bytes(data), mark)) or self.stat(key).version
+
+    def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
+        with suppress(Refused, VersionMismatch):
+            content = self._retry(key, partial(self._fetch_whole, key, version, limit))
+            if content is not None:
+                return content
+        # An empty object has no range, and S3 may deny a read of a missing key. The metadata tell these cases apart.
+        info = self._pinned(key, version)
+        self._check_size(key, info.size, limit)
+        data = bytearray(info.size)
+        self.read_into(key, 0, memoryview(data), info.version)
+        return bytes(data)
+
+    def stat(self, key: str) -> ObjectInfo:
+        return self._info(self._retry(key, partial(self._head, self._name(key))))
+
+    def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
+        if len(buffer):
+            self._fill(key, offset, buffer, version)
+        else:
+            self._pinned(key, version)
+
+    @contextmanager
+    def writer(self, key: str, size: int) -> Iterator[Writer]:
+        check_key(key)
+        if size <= self.single:
+            out = Parts(size)
+            yield out
+            self.create(key, out.finish(f"{key} in {self.url}"))
+        else:
+            with self._writer_in_parts(key, size) as streamed:
+                yield streamed
+
+    @contextmanager
+    def _writer_in_parts(self, key: str, size: int) -> Iterator[Writer]:
+        name, mark = self._name(key), uuid.uuid4().hex
+        upload = self._retry(key, lambda: self._upload(name, size, mark), AlreadyExists)
+
+        def send(part: bytes) -> None:
+            self._create_once(key, mark, lambda: upload.send(part))
+
+        try:
+            out = Parts(size, send)
+            yield out
+            send(out.finish(f"{key} in {self.url}"))
+            self._create_once(key, mark, upload.finish)
+        except BaseException:
+            with suppress(StoreError):
+                self._retry(key, upload.abort)
+            raise
+        finally:
+            upload.close()
+
+    def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        # Sort here, because an Azure account with a hierarchical namespace lists in another order.
+        yield from sorted(
+            self._listed(prefix if self._takes_any_name else check_prefix(prefix)), key=lambda info: info.key
+        )
+
+    def folders(self) -> Iterator[str]:
+        names = {self._key(folder).rstrip("/") for page in self._pages(self._root, "/") for folder in page.folders}
+        for name in sorted(filter(is_key, names)):
+            if name in self._real_folders or next(self._listed(f"{name}/"), None):
+                self._real_folders.add(name)
+                yield name
+
+    def remove(self, key: str) -> None:
+        with suppress(NotFound):  # possibly by our own request, whose response was lost
+            self._retry(key, partial(self._remove, self._name(key)))
+
+    def _listed(self, prefix: str) -> Iterator[ObjectInfo]:
+        for page in self._pages(self._root + prefix, ""):
+            yield from (info for info in map(self._info, page.entries) if self._takes_any_name or is_key(info.key))
+
+    def _pages(self, prefix: str, delimiter: str) -> Iterator[Page]:
+        page: Page | None = None
+        while page is None or page.token:
+            page = self._retry(prefix, partial(self._page, prefix, delimiter, page.token if page else None))
+            yield page
+
+    def _name(self, key: str) -> str:
+        return self._root + (key if self._takes_any_name else check_key(key))
+
+    def _key(self, name: str) -> str:
+        return name.removeprefix(self._root)
+
+    def _info(self, each: Entry) -> ObjectInfo:
+        return ObjectInfo(self._key(each.name), each.size, each.version, each.created, each.now, each.forgeable)
+
+    def _pinned(self, key: str, version: str | None) -> ObjectInfo:
+        info = self.stat(key)
+        # An S3 listing gives only the part of the version before the colon.
+        if version is not None and not f"{info.version}:".startswith(f"{version}:"):
+            raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {info.version}")
+        return info
+
+    def _fill(self, key: str, offset: int, buffer: memoryview, version: str | None) -> None:
+        try:
+            count = self._retry(key, partial(self._fetch, key, offset, buffer, version))
+        except VersionMismatch:
+            self._pinned(key, version)  # raises a more precise error: the current version, or NotFound
+            raise
+        if count != len(buffer):
+            raise StoreError(f"{key} in {self.url}: ends before byte {offset + len(buffer)}")
+
+    def _fetch_whole(self, key: str, version: str | None, limit: int) -> bytes | None:
+        """Return an object in one request; None if the response does not state its size."""
+        wanted = "bytes=0-" if limit >= ANY_SIZE else f"bytes=0-{limit}"
+        with self._range(self._name(key), wanted, version) as response:
+            _, _, size = response.content_range.partition("/")
+            if not size.isdecimal() or int(size) == 0:
+                return None
+            self._check_size(key, int(size), limit)
+            content = bytearray(int(size))
+            received = fill(memoryview(content), 0, response, f"{key} in {self.url}")
+        if received != len(content):
+            raise StoreError(f"{key} in {self.url}: ends before byte {size}")
+        return bytes(content)
+
+    def _check_size(self, key: str, size: int, limit: int) -> None:
+        if size > limit:
+            raise ObjectTooLarge(f"{key} in {self.url}: {size} bytes, the limit is {limit}")
+
+    def _fetch(self, key: str, offset: int, buffer: memoryview, version: str | None) -> int:
+        wanted = f"{offset}-{offset + len(buffer) - 1}"
+        with self._range(self._name(key), f"bytes={wanted}", version) as response:
+            return fill(buffer, offset, response, f"bytes {wanted} of {key} in {self.url}")
+
+    def _retry(self, key: str, call: Callable[[], _T], taken: type[StoreError] = VersionMismatch) -> _T:
+        return with_retries(lambda: self._call(key, call, taken))
+
+    def _call(self, key: str, call: Callable[[], _T], taken: type[StoreError]) -> _T:
+        try:
+            return call()
+        except self.faults as error:
+            fault = self._fault(error)
+            fault = replace(fault, network=explain_network_fault(error, fault.status, fault.code))
+            failed = failure(f"{key} in {self.url}" if key else self.url, fault, taken, self.taken)
+        raise failed  # outside the handler, to drop the SDK's error: its text may hold a signed URL
+
+    def _create_once(self, key: str, mark: str, call: Callable[[], _T]) -> _T | None:
+        """Run the call that creates the object, with retries. Return None if an earlier attempt already created it.
+
+        A key that is taken on a retry may be ours, if the response to the first attempt was lost.
+        """
+        tries = 0
+
+        def attempt() -> _T:
+            nonlocal tries
+            tries += 1
+            return call()
+
+        try:
+            return self._retry(key, attempt, AlreadyExists)
+        except AlreadyExists:
+            if tries > 1 and self._retry(key, partial(self._head, self._name(key))).mark == mark:
+                return None
+            raise
+        except NotFound:  # the upload is gone: we or another writer finished, or the bucket is missing
+            self._check_ours(key, mark)
+            return None
+
+    def _check_ours(self, key: str, mark: str) -> None:
+        try:
+            found = self._retry(key, partial(self._head, self._name(key)))
+        except NotFound:
+            raise StoreUnavailable(
+                f"{key} in {self.url}: no such bucket, or the upload is gone; retry the upload"
+            ) from None
+        if found.mark != mark:
+            raise AlreadyExists(f"{key} in {self.url}")

@@ -1,0 +1,232 @@
+"""`file://`: a bucket as a folder of plain files, shared safely by any number of threads and processes.
+
+An object is written to a temporary file, synced, and given its name by link(2), which fails if the name is taken. That
+gives the same atomic create-only semantics as cloud stores. Temporary files are in `.tmp/`, which no key can name.
+
+A version consists of a file's inode, ctime, mtime and size: a writer can reset the mtime, but not the ctime. It is
+still `forgeable`, because a write through a memory mapping may leave no trace.
+"""
+
+import errno
+import hashlib
+import os
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from copy import copy
+from functools import partial
+from io import FileIO
+from pathlib import Path
+from typing import BinaryIO, Self
+from urllib.parse import unquote, urlsplit
+
+from fedbucket.protocol.errors import AccessDenied, AlreadyExists, NotFound, ObjectTooLarge, StoreError, VersionMismatch
+from fedbucket.protocol.stores.protocol import READ_LIMIT, ObjectInfo, Writer, check_key, check_prefix, is_key
+
+TEMPORARY = ".tmp"
+_NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+# Seconds after which a file with two links is accepted as it is: its creator crashed, or a backup shares it.
+_LINK_TIMEOUT = 0.1
+_POLL_INTERVAL = 0.001  # seconds between polls
+
+
+def open_url(url: str, bucket: str, prefix: str, identity: None) -> "FileStore":
+    """Return the local folder at `url`; raises ValueError if `url` is not an absolute local path."""
+    parts = urlsplit(url)
+    is_path = parts.path.startswith("/") and not parts.query and not parts.fragment  # '#' and '?' are written %23, %3F
+    if parts.netloc not in ("", "localhost") or not is_path:
+        raise ValueError("not an absolute path on this machine")
+    return FileStore(Path(unquote(parts.path)))
+
+
+class FileStore:
+    """A folder as a bucket.
+
+    Args:
+        root: the folder, which the first create makes.
+        clock: the store's clock, in seconds since 1970. It stamps new files and gives `now`.
+    """
+
+    _lists_any_name = False
+    _is_forgeable = True
+
+    def __init__(self, root: Path, clock: Callable[[], float] = time.time) -> None:  # noqa: TID251 - the store's clock
+        self.root = root.absolute()
+        self.url = self.root.as_uri()
+        self._clock = clock
+
+    def create(self, key: str, data: bytes) -> str:
+        if self._path(key).exists():  # only a shortcut; the link below decides
+            raise AlreadyExists(f"{key} in {self.url}")
+        with self.writer(key, len(data)) as out:
+            out.write(data)
+        return self.stat(key).version
+
+    def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
+        with self._open(key, version) as file:
+            if (size := os.fstat(file.fileno()).st_size) > limit:
+                raise ObjectTooLarge(f"{key} in {self.url}: {size} bytes, the limit is {limit}")
+            return file.read()
+
+    def stat(self, key: str) -> ObjectInfo:
+        with self._open(key, None) as file:
+            return self._info(key, _status(partial(os.fstat, file.fileno())))
+
+    def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
+        with self._open(key, version) as file:
+            file.seek(offset)
+            filled = 0
+            while filled < len(buffer):
+                if not (count := file.readinto(buffer[filled:])):
+                    raise StoreError(f"{key} in {self.url}: ends before byte {offset + len(buffer)}")
+                filled += count
+
+    @contextmanager
+    def writer(self, key: str, size: int) -> Iterator[Writer]:
+        path = self._path(key)
+        temporary = self.root / TEMPORARY / f"{_mark(key)}{uuid.uuid4().hex}"
+        temporary.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            with temporary.open("xb") as file:
+                yield file
+                if file.tell() != size:
+                    raise StoreError(f"{key} in {self.url}: {size} bytes announced, {file.tell()} written")
+                self._finish(file)
+            self._name(temporary, path)
+        except OSError as error:
+            if error.errno not in _NO_ROOM:
+                raise
+            raise StoreError(f"{key} in {self.url}: was not written: {error.strerror}; free some disk space") from error
+        finally:
+            temporary.unlink(missing_ok=True)
+
+    def with_any_names(self) -> Self:
+        """Return a view that also lists files whose names are not keys."""
+        view = copy(self)
+        view._lists_any_name = True
+        return view
+
+    def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        folder, _, name_prefix = check_prefix(prefix).rpartition("/")
+        for key in sorted(self._keys(str(self.root / folder), name_prefix)):
+            with suppress(FileNotFoundError):  # removed since it was found
+                yield self._info(key, _status(partial(os.stat, f"{self.root}/{key}")))
+
+    def folders(self) -> Iterator[str]:
+        for folder in sorted(self.root.glob("*/")):
+            if any(self._keys(str(folder))):
+                yield folder.name
+
+    def remove(self, key: str) -> None:
+        self._remove_copies(key)  # first: while the object is listed, a crashed removal is repeated
+        with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
+            self._path(key).unlink()
+            self._sync_names(self._path(key).parent)
+
+    def _remove_copies(self, key: str) -> None:
+        """Remove the temporary files of `key` that a killed writer has left: they may hold a private key."""
+        for temporary in list((self.root / TEMPORARY).glob("*")):
+            with suppress(FileNotFoundError, NotADirectoryError):  # earlier versions left hard links without the mark
+                if temporary.name.startswith(_mark(key)) or temporary.samefile(self._path(key)):
+                    temporary.unlink()
+                    self._sync_names(temporary.parent)
+
+    def _keys(self, folder: str, name_prefix: str = "") -> Iterator[str]:
+        """Yield the keys below a folder. Of its own entries, only those that start with `name_prefix` are visited."""
+        above = len(f"{self.root}/")
+        for entry in self._entries(folder):
+            if not entry.name.startswith(name_prefix):
+                continue
+            key = entry.path[above:]
+            if entry.is_dir(follow_symlinks=False):
+                yield from self._keys(entry.path)
+            elif (self._lists_any_name or is_key(key)) and entry.is_file():
+                yield key
+
+    def _entries(self, folder: str) -> "Iterator[os.DirEntry[str]]":
+        """Yield a folder's own entries; nothing if there is no such folder."""
+        with suppress(FileNotFoundError, NotADirectoryError), os.scandir(folder) as entries:
+            yield from entries
+
+    def _path(self, key: str) -> Path:
+        return self.root / check_key(key)
+
+    @contextmanager
+    def _open(self, key: str, version: str | None) -> Iterator[FileIO]:
+        try:
+            file = self._path(key).open("rb", buffering=0)
+        except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
+            raise NotFound(f"{key} in {self.url}: there is no such object") from error
+        except PermissionError as error:
+            raise AccessDenied(f"{key} in {self.url}: {error.strerror}; ask its owner for read permission") from error
+        with file:
+            read_status = partial(os.fstat, file.fileno())
+            found = _version(_status(read_status))
+            if version not in (None, found):
+                raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {found}")
+            yield file
+            if found != _version(_status(read_status)):  # another tool, such as cp, may overwrite in place
+                raise VersionMismatch(f"{key} in {self.url}: overwritten while it was read")
+
+    def _finish(self, file: BinaryIO) -> None:
+        file.flush()
+        now = self._clock()
+        os.utime(file.fileno(), (now, now))
+        self._sync(file.fileno())
+
+    def _name(self, temporary: Path, path: Path) -> None:
+        try:
+            self._make_folder(path.parent)
+        except (FileExistsError, NotADirectoryError) as error:
+            raise StoreError(f"{path}: expected a folder where there is a file") from error
+        try:
+            os.link(temporary, path)
+        except FileExistsError as error:
+            raise AlreadyExists(f"{path.relative_to(self.root)} in {self.url}") from error
+        temporary.unlink()  # immediately: see `_status`
+        self._sync_names(path.parent)
+
+    def _make_folder(self, folder: Path) -> None:
+        if not folder.is_dir():
+            self._make_folder(folder.parent)
+            folder.mkdir(exist_ok=True)
+            self._sync_names(folder.parent)
+
+    def _sync_names(self, folder: Path) -> None:
+        # A file's fsync makes its content durable. Its name is durable only after its folder's fsync.
+        descriptor = os.open(folder, os.O_RDONLY)
+        try:
+            self._sync(descriptor)
+        finally:
+            os.close(descriptor)
+
+    def _sync(self, descriptor: int) -> None:
+        """Flush a file or folder to disk."""
+        os.fsync(descriptor)
+
+    def _info(self, key: str, status: os.stat_result) -> ObjectInfo:
+        return ObjectInfo(key, status.st_size, _version(status), status.st_mtime, self._clock(), self._is_forgeable)
+
+
+def _mark(key: str) -> str:
+    """Return how the names of the temporary files of `key` begin."""
+    return hashlib.sha256(check_key(key).encode()).hexdigest()[:16]
+
+
+def _status(read_status: Callable[[], os.stat_result]) -> os.stat_result:
+    """Return a file's status, after waiting for its creation to finish.
+
+    A new object briefly has its temporary name too. Removing that name changes the ctime, and so the version.
+    """
+    status = read_status()
+    for _ in range(round(_LINK_TIMEOUT / _POLL_INTERVAL)):
+        if status.st_nlink == 1 or time.time() - status.st_ctime > _LINK_TIMEOUT:  # noqa: TID251 - the store's clock
+            break
+        time.sleep(_POLL_INTERVAL)
+        status = read_status()
+    return status
+
+
+def _version(status: os.stat_result) -> str:
+    return f"{status.st_ino}-{status.st_ctime_ns}-{status.st_mtime_ns}-{status.st_size}"

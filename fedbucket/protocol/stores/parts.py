@@ -1,0 +1,93 @@
+"""Multipart uploads and ranged downloads."""
+
+import re
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
+
+from fedbucket.protocol.errors import StoreError
+
+PART = 8 * 2**20  # bytes: above S3's minimum part size of 5 MiB, and a multiple of GCS's 256 KiB
+_PIECE = 2**18  # bytes per read, so that urllib3's intermediate copy fits the L2 cache
+
+
+class Upload(Protocol):
+    """A multipart upload. The last part or `finish` creates the object. A failed call may be repeated."""
+
+    def send(self, part: bytes) -> None:
+        """Upload the next part."""
+
+    def finish(self) -> object:
+        """Create the object, if the last part has not."""
+
+    def abort(self) -> None:
+        """Abort the upload."""
+
+    def close(self) -> None:
+        """Release what this process holds for the upload; called last, whatever the outcome."""
+
+
+class Parts:
+    """Splits a stream into parts. It holds back the last one, so that an incomplete stream creates no object.
+
+    Args:
+        size: the announced size in bytes.
+        send: receives each part but the last. Without it, everything is buffered.
+    """
+
+    def __init__(self, size: int, send: Callable[[bytes], object] | None = None) -> None:
+        self._size, self._send = size, send
+        self._count, self._held = 0, bytearray()
+
+    def write(self, data: bytes | bytearray | memoryview, /) -> None:
+        self._count += len(data)
+        if self._count > self._size:  # finish() will raise, so do not buffer the excess
+            return
+        self._held += data
+        while self._send and len(self._held) > PART:
+            self._send(bytes(self._held[:PART]))
+            del self._held[:PART]
+
+    def finish(self, what: str) -> bytes:
+        """Return the last part; raises StoreError unless as many bytes were written as announced."""
+        if self._count != self._size:
+            raise StoreError(f"{what}: {self._size} bytes announced, {self._count} written")
+        return bytes(self._held)
+
+
+class Body(Protocol):
+    """The body of a response."""
+
+    def readinto(self, buffer: memoryview, /) -> int:
+        """Read into the buffer, and return the number of bytes; 0 at the end."""
+
+
+class Ranged(NamedTuple):
+    """The response to a range request: its `Content-Range` and its body."""
+
+    content_range: str
+    body: Body
+
+
+def fill(buffer: memoryview, offset: int, response: Ranged, what: str) -> int:
+    """Read a response into `buffer`, which starts at the object's byte `offset`. Return the number of bytes.
+
+    The response fills the buffer or reaches the object's end. This makes fewer copies than an SDK's download.
+
+    Raises:
+        StoreError: the response is not the requested range.
+        ProtocolError: the body ends before the range does.
+    """
+    match = re.fullmatch(r"bytes (\d+)-(\d+)/\d+", response.content_range)
+    if not match or int(match[1]) != offset or not offset <= int(match[2]) < offset + len(buffer):
+        raise StoreError(
+            f"{what}: received {response.content_range or 'no range'}; check for a proxy that changes Range headers"
+        )
+    rest = buffer[: int(match[2]) + 1 - offset]
+    length = len(rest)
+    while rest:
+        if not (count := response.body.readinto(rest[:_PIECE])):
+            from urllib3.exceptions import ProtocolError  # imported lazily: only the cloud SDKs install it
+
+            raise ProtocolError(f"{what}: {len(rest)} bytes were not received")
+        rest = rest[count:]
+    return length

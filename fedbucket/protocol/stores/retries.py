@@ -1,0 +1,94 @@
+"""Timeouts and retries for cloud stores, and the translation of SDK errors into fedbucket's own."""
+
+import logging
+import random  # noqa: TID251 - only for the jitter between retries
+import time
+from collections.abc import Callable, Mapping, Set
+from contextlib import suppress
+from dataclasses import dataclass
+from email.utils import parsedate_to_datetime
+from typing import TypeVar
+
+from fedbucket.protocol.errors import AccessDenied, NotFound, Refused, StoreError, StoreUnavailable
+
+CONNECT, READ = 10.0, 60.0  # timeouts in seconds: to connect, and between bytes of a response
+# A larger request body may fill the socket's buffer. It is sent in blocks, each of which may stall for READ seconds.
+SMALL_BODY = 2**14
+PAUSES = (0.2, 0.5, 1.0, 2.0, 4.0)  # seconds between attempts; close to the backoff that GCS and S3 recommend
+TRANSIENT = {0, 408, 429, 500, 502, 503, 504}
+_T = TypeVar("_T")
+
+WRONG_CLOCK = "RequestTimeTooSkewed"  # S3's code, which the other stores adopt
+_EXPIRED, _REGION = "the login has expired: run", "the bucket is in another region: run"
+REMEDIES: Mapping[str, str] = {
+    "accessNotConfigured": "Cloud Storage is off in the project: run `gcloud services enable storage.googleapis.com`",
+    "accountDisabled": "the project has no billing: run `gcloud billing projects link PROJECT --billing-account ID`",
+    "ExpiredLogin": f"{_EXPIRED} `gcloud auth application-default login`",
+    "ExpiredToken": f"{_EXPIRED} `aws sso login`",
+    WRONG_CLOCK: "this machine's clock differs from the cloud's: synchronize it, as with `timedatectl set-ntp true`",
+    "PermanentRedirect": f"{_REGION} `export AWS_DEFAULT_REGION=REGION` with the bucket's own",
+    "AuthorizationHeaderMalformed": f"{_REGION} `export AWS_DEFAULT_REGION=REGION` with the bucket's own",
+    "NotImplemented": "the store does not implement this request: fedbucket needs conditional writes (If-None-Match)",
+    "StagedBlocksDenied": (
+        "this blob has to be uploaded in blocks (it is larger than 5,000 MiB, or uncommitted blocks hold its name), "
+        "which the add-only role does not allow: set `staged_blocks = true` in the Terraform module of this bucket"
+    ),
+}
+"""The explanation and remedy for each cloud error code that no permission would fix."""
+
+# These libraries log tokens, signatures and signed URLs at DEBUG, and some log every request at INFO.
+for _each in ("azure.core", "azure.storage", "boto3", "botocore", "google", "msal", "urllib3"):
+    logging.getLogger(_each).setLevel(logging.WARNING)
+# This one warns about every failed login method, in a dozen lines. `failure` reports the same in one.
+logging.getLogger("azure.identity").setLevel(logging.ERROR)
+
+
+@dataclass(frozen=True)
+class Fault:
+    """An SDK error, reduced to an HTTP status (0: no response; 401: no credentials) and an error code.
+
+    Attributes:
+        login: if no credentials were found, the command with which a user logs in.
+        network: if the network stopped the request, the cause and its remedy.
+    """
+
+    status: int
+    code: str
+    login: str | None = None
+    network: str | None = None
+
+
+def with_retries(call: Callable[[], _T]) -> _T:
+    """Return `call()`, retried with jittered backoff while the store is unavailable."""
+    for pause in PAUSES:
+        with suppress(StoreUnavailable):
+            return call()
+        time.sleep(pause * random.uniform(0.5, 1.0))
+    return call()
+
+
+def failure(what: str, fault: Fault, taken: type[StoreError], taken_words: Set[int | str]) -> StoreError:
+    """Return the fedbucket error for a fault. `taken` is the error class for a failed precondition."""
+    if fault.network is not None:  # it says nothing of the object or of the caller's permissions
+        return StoreUnavailable(f"{what}: the store did not answer: {fault.network}")
+    if fault.status in TRANSIENT:
+        return StoreUnavailable(f"{what}: the store did not answer: {fault.code}")
+    if taken_words & {fault.status, fault.code}:
+        return taken(what)
+    if fault.status == 404:
+        return NotFound(f"{what}: there is no such object, or no such bucket")
+    if fault.login is not None:
+        way = f"run `{fault.login}`, or give this machine an identity with the IAM permissions"
+        return StoreError(f"{what}: found no credentials: {way}")
+    if fault.code in REMEDIES:
+        return StoreError(f"{what}: {REMEDIES[fault.code]}")
+    denied = "; check the credentials and their IAM permissions" if fault.status in (401, 403) else ""
+    kind = {401: StoreError, 403: AccessDenied}.get(fault.status, Refused)  # a 401 concerns the caller, not the object
+    return kind(f"{what}: refused with {fault.status} {fault.code}{denied}")
+
+
+def date_of(headers: Mapping[str, str]) -> float:
+    """Return a response's `Date`, which is the store's clock, in seconds since 1970."""
+    if "date" not in headers:
+        raise StoreError("the store's response has no Date header: check for a proxy that removes it")
+    return parsedate_to_datetime(headers["date"]).timestamp()

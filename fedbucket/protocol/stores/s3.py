@@ -1,0 +1,236 @@
+"""`s3://bucket[/prefix]`: Amazon S3 and compatible stores, through boto3.
+
+Credentials come from boto3's default chain. A custom endpoint (MinIO, an emulator) is set by AWS_ENDPOINT_URL, or by
+`endpoint_url` in ~/.aws/config. The store must honour `If-None-Match: *` on PutObject and CompleteMultipartUpload,
+which `fedbucket doctor` checks.
+
+A version is an ETag, followed in a versioned bucket by a colon and the version id. An ETag alone is forgeable, because
+it is an MD5, for which collisions can be constructed.
+"""
+
+import base64
+import hashlib
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from threading import Lock
+from typing import Any, BinaryIO
+
+import boto3
+from boto3.s3.transfer import TransferConfig
+from botocore.config import Config
+from botocore.exceptions import (
+    BotoCoreError,
+    ClientError,
+    ConnectionError,  # noqa: A004
+    HTTPClientError,
+    IncompleteReadError,
+    NoCredentialsError,
+    ResponseStreamingError,
+)
+from urllib3.exceptions import HTTPError
+
+from fedbucket.protocol.errors import AccessDenied, AlreadyExists, StoreError, VersionMismatch
+from fedbucket.protocol.stores.cloud import CloudStore, Entry, Page, Protection
+from fedbucket.protocol.stores.network_faults import refuse_foreign_page
+from fedbucket.protocol.stores.parts import Ranged, Upload
+from fedbucket.protocol.stores.retries import CONNECT, READ, SMALL_BODY, Fault, date_of
+from fedbucket.protocol.stores.spool import Spool
+
+_SETTINGS = Config(
+    connect_timeout=CONNECT,
+    read_timeout=READ,
+    max_pool_connections=64,
+    retries={"total_max_attempts": 1},
+    request_checksum_calculation="when_required",  # the default sends trailers that older S3-compatible stores refuse
+    response_checksum_validation="when_required",
+)
+_session = boto3.Session()  # shared, because it caches S3's service description, which takes 0.2 s to load
+_session_lock = Lock()  # a session is not thread-safe, though the clients that it creates are
+_CONFLICT = "ConditionalRequestConflict"
+_DROPPED = (ConnectionError, HTTPClientError, IncompleteReadError, ResponseStreamingError, HTTPError, OSError)
+
+
+def open_url(url: str, bucket: str, prefix: str, identity: None) -> "S3Store":
+    """Return the bucket at `url`."""
+    return S3Store(bucket, prefix)
+
+
+class S3Store(CloudStore):
+    """A bucket of S3."""
+
+    taken = frozenset({412})
+    faults = (BotoCoreError, ClientError, HTTPError, OSError)
+
+    def __init__(self, bucket: str, prefix: str = "") -> None:
+        super().__init__(f"s3://{bucket}", prefix)
+        self._bucket = bucket
+        self._client: Any = self._call("", _connect, StoreError)
+        # For large bodies: urllib3 sends each block of a body under the connect timeout.
+        self._uploader: Any = _connect(_SETTINGS.merge(Config(connect_timeout=READ)))
+
+    def refuses_overwrite(self, key: str) -> bool:
+        """Also try a multipart upload: some stores honour the condition on PutObject only."""
+        if not super().refuses_overwrite(key):
+            return False
+        with suppress(AlreadyExists, AccessDenied):
+            with self._writer_in_parts(key, 1) as out:
+                out.write(b"x")
+            return False
+        return True
+
+    def _fault(self, error: Exception) -> Fault:
+        if isinstance(error, ClientError):
+            code = error.response["Error"]["Code"]
+            status = _status(error)
+            # Retry these. 409: another upload of this key is in progress. 400 RequestTimeout: the connection stalled.
+            # 400 BadDigest: the body was damaged in transit.
+            return Fault(0 if status == 409 or code in (_CONFLICT, "RequestTimeout", "BadDigest") else status, code)
+        if isinstance(error, NoCredentialsError):
+            return Fault(401, type(error).__name__, "aws configure")
+        return Fault(0 if isinstance(error, _DROPPED) else 400, type(error).__name__)
+
+    def _put(self, name: str, data: bytes, mark: str) -> str:
+        client = self._uploader if len(data) > SMALL_BODY else self._client
+        answer = client.put_object(
+            Bucket=self._bucket, Key=name, Body=data, ContentMD5=_md5(data), IfNoneMatch="*", Metadata={"mark": mark}
+        )
+        return _version(answer)
+
+    def _overwrite(self, name: str, file: BinaryIO, size: int) -> None:
+        self._uploader.upload_fileobj(file, self._bucket, name, Config=TransferConfig(use_threads=False))
+
+    def _head(self, name: str) -> Entry:
+        try:
+            answer = self._client.head_object(Bucket=self._bucket, Key=name)
+        except ClientError as error:
+            if _status(error) == 403 and not self._is_listed(name):
+                error.response["ResponseMetadata"]["HTTPStatusCode"] = 404
+            raise
+        mark = answer["Metadata"].get("mark", "")
+        version = _version(answer)
+        return Entry(
+            name, answer["ContentLength"], version, _seconds(answer), _now(answer), mark, forgeable=":" not in version
+        )
+
+    def _is_listed(self, name: str) -> bool:
+        """Return whether a listing has the object. S3 may answer 403 for a missing key under a prefix-scoped policy."""
+        answer = self._client.list_objects_v2(Bucket=self._bucket, Prefix=name, MaxKeys=1)
+        return any(item["Key"] == name for item in answer.get("Contents", []))
+
+    @contextmanager
+    def _range(self, name: str, wanted: str, version: str | None) -> Iterator[Ranged]:
+        pinned = {} if version is None else {"IfMatch": f'"{version.partition(":")[0]}"'}
+        answer = self._client.get_object(Bucket=self._bucket, Key=name, Range=wanted, **pinned)
+        with answer["Body"] as body:
+            if version is not None and ":" in version and version != _version(answer):
+                raise VersionMismatch(f"{self._key(name)} in {self.url}: replaced by another object of the same ETag")
+            yield Ranged(answer.get("ContentRange", ""), body)
+
+    def _page(self, prefix: str, delimiter: str, token: str | None) -> Page:
+        going_on = {"ContinuationToken": token} if token else {}
+        answer = self._client.list_objects_v2(Bucket=self._bucket, Prefix=prefix, Delimiter=delimiter, **going_on)
+        now = _now(answer)
+        entries = [
+            Entry(item["Key"], item["Size"], _version(item), _seconds(item), now, forgeable=True)
+            for item in answer.get("Contents", [])
+        ]
+        folders = [item["Prefix"] for item in answer.get("CommonPrefixes", [])]
+        return Page(entries, folders, answer.get("NextContinuationToken"))
+
+    def _remove(self, name: str) -> None:
+        self._client.delete_object(Bucket=self._bucket, Key=name)
+
+    def caller(self) -> str:
+        found = _session.get_credentials()
+        return f"access key {found.access_key}" if found else "nobody"
+
+    def _protection(self, name: str) -> Protection:
+        return Protection(self._client.get_bucket_versioning(Bucket=self._bucket).get("Status") == "Enabled")
+
+    def _upload(self, name: str, size: int, mark: str) -> Upload:
+        return _Multipart(self._uploader, {"Bucket": self._bucket, "Key": name}, mark)
+
+
+class _Multipart:
+    """A multipart upload. If its process crashes, the bucket's lifecycle rule removes it.
+
+    After a 409 on completion S3 requires a new upload with every part sent again, so the parts are also spooled.
+    """
+
+    def __init__(self, client: Any, where: dict[str, str], mark: str) -> None:
+        self._client, self._object, self._mark = client, where, mark
+        self._begin()
+        self._spool, self._part_size, self._must_restart = Spool(), 0, False
+
+    def send(self, part: bytes) -> None:
+        self._send_part(part)
+        self._spool.append(part)
+        self._part_size = max(self._part_size, len(part))  # only the last part is shorter
+
+    def finish(self) -> None:
+        if self._must_restart:
+            self._restart()
+        parts = {"Parts": self._parts}
+        try:
+            self._client.complete_multipart_upload(**self._where, MultipartUpload=parts, IfNoneMatch="*")
+        except ClientError as error:
+            # S3 may also report the conflict in the body of a 200 response.
+            self._must_restart = _status(error) == 409 or error.response["Error"]["Code"] == _CONFLICT
+            raise
+
+    def abort(self) -> None:
+        self._client.abort_multipart_upload(**self._where)
+
+    def close(self) -> None:
+        self._spool.close()
+
+    def _begin(self) -> None:
+        upload = self._client.create_multipart_upload(**self._object, Metadata={"mark": self._mark})["UploadId"]
+        self._where = {**self._object, "UploadId": upload}
+        self._parts: list[dict[str, object]] = []
+
+    def _send_part(self, part: bytes) -> None:
+        number = len(self._parts) + 1
+        answer = self._client.upload_part(**self._where, PartNumber=number, Body=part, ContentMD5=_md5(part))
+        self._parts.append({"PartNumber": number, "ETag": answer["ETag"]})
+
+    def _restart(self) -> None:
+        with suppress(ClientError):  # the store may have dropped it already
+            self.abort()
+        self._begin()
+        for part in self._spool.read_parts(self._part_size):
+            self._send_part(part)
+        self._must_restart = False
+
+
+def _connect(settings: Config | None = None) -> Any:
+    with _session_lock:
+        client = _session.client("s3", config=settings or _SETTINGS)
+    client.meta.events.register_first("before-parse.s3", _check_response)
+    return client
+
+
+def _check_response(response_dict: dict[str, Any], **_: object) -> None:
+    refuse_foreign_page(response_dict["status_code"], response_dict["headers"])
+
+
+def _status(error: ClientError) -> int:
+    return int(error.response["ResponseMetadata"]["HTTPStatusCode"])
+
+
+def _md5(data: bytes) -> str:
+    """Return the Content-MD5 of a body: a bucket with Object Lock accepts no upload without a digest."""
+    return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
+
+
+def _version(answer: dict[str, Any]) -> str:
+    etag, version = str(answer["ETag"]).strip('"'), answer.get("VersionId", "null")
+    return etag if version == "null" else f"{etag}:{version}"  # "null": created while versioning was off
+
+
+def _seconds(answer: dict[str, Any]) -> float:
+    return float(int(answer["LastModified"].timestamp()))  # whole seconds: a listing is more precise than a HEAD
+
+
+def _now(answer: dict[str, Any]) -> float:
+    return date_of(answer["ResponseMetadata"]["HTTPHeaders"])

@@ -1,0 +1,31 @@
+"""Send independent requests at the same time, because a request to a cloud mostly waits for the network."""
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+from fedbucket.protocol.stores.cached import StepView
+from fedbucket.protocol.stores.cloud import CloudStore
+from fedbucket.protocol.stores.protocol import Store
+
+AT_ONCE = 8  # requests; the SDKs keep ten connections per host
+
+_Item = TypeVar("_Item")
+_Response = TypeVar("_Response")
+
+
+def is_remote(store: Store) -> bool:
+    """Return whether the store's requests cross a network."""
+    backend = store.inner if isinstance(store, StepView) else store
+    return isinstance(backend, CloudStore)
+
+
+def request_together(store: Store, request: Callable[[_Item], _Response], items: Sequence[_Item]) -> list[_Response]:
+    """Return `request(item)` for each item, in order, or raise the error of the first item that fails.
+
+    Requests to a folder or to memory stay in this thread, which is faster and lets a simulation control their order.
+    """
+    if len(items) < 2 or not is_remote(store):
+        return [request(item) for item in items]
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        return list(pool.map(request, items))

@@ -1,0 +1,42 @@
+"""HTTP for the SDKs that use `requests` (Google's and Azure's): a timeout bounds a stall, never a whole transfer."""
+
+from io import BytesIO
+from typing import Any
+
+from requests import PreparedRequest, Response, Session
+from requests.adapters import HTTPAdapter
+
+from fedbucket.protocol.stores.network_faults import refuse_foreign_page
+from fedbucket.protocol.stores.retries import SMALL_BODY
+
+
+class StreamingAdapter(HTTPAdapter):
+    """Sends a large request body in blocks, each under the read timeout.
+
+    urllib3 sends a body under the connect timeout, and a `bytes` body in one call, so that timeout would limit the
+    whole upload. It sends a file block by block.
+    """
+
+    def send(self, request: PreparedRequest, *arguments: Any, **options: Any) -> Response:
+        """Send the request as `HTTPAdapter` does; raises ConnectionError if a web filter answers it."""
+        if int(request.headers.get("Content-Length") or 0) > SMALL_BODY:
+            if isinstance(request.body, bytes):
+                body: Any = BytesIO(request.body)  # shares the bytes: no copy
+                request = request.copy()
+                request.body = body
+            if isinstance(timeouts := options.get("timeout"), tuple):
+                options["timeout"] = timeouts[1]
+        response = super().send(request, *arguments, **options)
+        try:
+            refuse_foreign_page(response.status_code, response.headers)
+        except ConnectionError:
+            response.close()
+            raise
+        return response
+
+
+def stream_uploads(session: Session) -> Session:
+    """Mount a `StreamingAdapter` on the session, and return the session."""
+    for scheme in ("http://", "https://"):
+        session.mount(scheme, StreamingAdapter(pool_maxsize=64))
+    return session

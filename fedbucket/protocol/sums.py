@@ -1,0 +1,99 @@
+"""Rounds in which each client uploads a sum over its rows, to which every row adds a vector of L2 norm at most 1.
+
+Histograms, gradients and curvature are all such sums. The plan of a federation lists its rounds and follows from the
+settings alone. Each round spends a share of μ², where μ is the Gaussian differential privacy parameter of the agreed
+(ε, δ). The shares of the rounds on training rows add up to 1, and so do those on held-out rows: a row is in only one of
+the two sets, so they compose in parallel.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.protocol.privacy.guarantee import gaussian_mu
+from fedbucket.protocol.settings import Guarantee
+
+State = Mapping[str, NDArray[np.float64]]
+"""The tensors of a global model, by name."""
+
+SUM = "sum"  # the only tensor of an unmasked update
+FIT = "fit"  # the kind of the rounds that the setting `rounds` counts
+PAIRS = "pairs"  # further fitting rounds, for interactions
+
+
+@dataclass(frozen=True)
+class SumRound:
+    """One round of a plan.
+
+    Attributes:
+        kind: what the round computes, such as "ranges" or "fit".
+        size: the number of elements in the sum.
+        share: its share of μ².
+        held_out: whether it reads the held-out rows instead of the training rows.
+        undeclared: how many last elements count rows that are left out, of which a file may have any number.
+    """
+
+    kind: str
+    size: int
+    share: float
+    held_out: bool = False
+    undeclared: int = 0
+
+    @property
+    def declared_part(self) -> slice:
+        """The elements whose norm the declared rows limit."""
+        return slice(self.size - self.undeclared)
+
+
+@dataclass(frozen=True)
+class Total:
+    """The sum over the clients that took part in a round.
+
+    Attributes:
+        values: shape (size,), including noise.
+        noise_sd: of each element.
+        coverage: the share of all declared rows that these clients hold.
+        parts: each client's own sum, in a study with per-site results.
+        absent: the clients that did not take part.
+    """
+
+    values: NDArray[np.float64]
+    noise_sd: float
+    coverage: float = 1.0
+    parts: Mapping[str, "Total"] = field(default_factory=dict)
+    absent: tuple[str, ...] = ()
+
+    @property
+    def extrapolated(self) -> "Total":
+        """The total, scaled up to the rows of all clients."""
+        return Total(self.values / self.coverage, self.noise_sd / self.coverage)
+
+
+def sum_sensitivity(guarantee: Guarantee) -> float:
+    """Return the L2 sensitivity of a sum. Replacing a row removes one contribution and adds another."""
+    return 2.0 if guarantee.adjacency == "replace-one" else 1.0
+
+
+def sum_multiplier(guarantee: Guarantee, share: float) -> float:
+    """Return the noise multiplier z of a release that spends `share` of μ²."""
+    return 1 / (gaussian_mu(guarantee.epsilon, guarantee.delta) * math.sqrt(share))
+
+
+def sum_noise_sd(guarantee: Guarantee, share: float) -> float:
+    """Return the standard deviation of the noise that protects one element of a sum.
+
+    It is rounded to nine digits, so that all parties derive the same plan and lattice from it.
+    """
+    return float(f"{sum_multiplier(guarantee, share) * sum_sensitivity(guarantee):.9g}")
+
+
+def longest_sum(declared_rows: int) -> float:
+    """Return the largest L2 norm, before noise, that the parent accepts for a sum over this many declared rows.
+
+    A client sums all of its rows, because refusing or dropping some would depend on how many there are. A table may
+    therefore grow to several times its declared size.
+    """
+    return 4.0 * declared_rows

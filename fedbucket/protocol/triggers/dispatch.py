@@ -1,0 +1,176 @@
+"""The entry points that all cloud functions and jobs share: run the triggered step, and decide what is retried.
+
+A platform redelivers an event if its function raises. A transient failure therefore raises, and so does
+`TrainingPaused`, after which each cloud's function makes sure that training resumes. A permanent failure is logged once
+and acknowledged, or the event would return for a day. Permanent failures are a payload that names no object, and an
+invalid object, which stays invalid because objects are never overwritten.
+
+This module has no slow imports: every object in a bucket triggers its function, and most need no work.
+"""
+
+import logging
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any
+
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import InvalidDocument, InvalidEvent, InvalidTensorFile, NotFound, TrainingPaused
+from fedbucket.protocol.triggers.events import ObjectCreated
+from fedbucket.protocol.triggers.logs import context
+from fedbucket.protocol.triggers.steps import Steps
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.probing import ProbeResponder
+
+log = logging.getLogger(__name__)
+
+_PERMANENT_ERRORS = (InvalidDocument, InvalidEvent, InvalidTensorFile)
+
+
+@dataclass(frozen=True)
+class Side:
+    """The handlers of one party's functions: the parent's or a client's.
+
+    Attributes:
+        client: the client's id; None for the parent.
+        bucket: the URL of the bucket whose objects trigger it; None if there is none.
+        handle: runs the step that a new object triggers.
+        sweep: repeats any step whose event was lost. It takes the id of the timer event.
+        responder: answers the probes of `fedbucket doctor`; None to answer none.
+        send_heartbeats: shows that a member's timer runs, before a probe or the sweep reads its data.
+        report_stray: logs an object's name if it is a misnamed upload, and returns whether it is.
+    """
+
+    client: str | None
+    bucket: str | None
+    handle: Callable[[ObjectCreated], None]
+    sweep: Callable[[str], None]
+    responder: "ProbeResponder | None" = None
+    send_heartbeats: Callable[[], None] = lambda: None
+    report_stray: Callable[[str], bool] = lambda _: False
+
+
+def on_object(
+    scheme: str,
+    read: Callable[[], Sequence[ObjectCreated]],
+    steps: Callable[[], Steps[Any]],
+    side: Callable[[], Side],
+) -> None:
+    """Handle a delivered event. An exception makes the platform deliver it again.
+
+    Args:
+        scheme: the URL scheme of the cloud's buckets, such as "gs".
+        read: parses the payload.
+        steps: returns the party's steps. It is called only for one of fedbucket's keys.
+        side: opens the party's stores. It is called only for an object that triggers a step, a probe or a warning.
+
+    Raises:
+        TrainingPaused: not a failure. A redelivery or the timer must resume the training.
+    """
+    try:
+        events = read()
+    except InvalidEvent as error:
+        log.error("InvalidEvent: acknowledged without a retry, because it can never be handled: %s", error)
+        return
+    for event in events:
+        key = keys.parse(event.key)
+        if key is not None and (step := steps().get(type(key))) is not None:
+            with _logged(step.name, event=event.id, attempt=event.attempt, **asdict(key)):
+                _handle(f"{scheme}://{event.bucket}", event, _opened(side))
+        elif (probe := keys.asked(event.key)) is not None:
+            with _logged("probe", event=event.id, attempt=event.attempt):
+                _answer(f"{scheme}://{event.bucket}", probe, _opened(side))
+        elif keys.is_unknown_upload(event.key) and _is_ours(f"{scheme}://{event.bucket}", side()):
+            side().report_stray(event.key)
+
+
+def on_timer(side: Callable[[], Side]) -> None:
+    """Run the sweep, which repeats any step whose event was lost. An exception means that part of it failed.
+
+    Raises:
+        TrainingPaused: not a failure. The next sweep resumes the training.
+    """
+    firing = f"timer:{uuid.uuid4().hex}"
+    with _logged("sweep", event=firing), _merge_pauses():
+        opened = _opened(side)
+        opened.send_heartbeats()
+        if opened.responder is not None:
+            opened.responder.answer_waiting()
+        opened.sweep(firing)
+
+
+def _handle(bucket: str, event: ObjectCreated, side: Side) -> None:
+    if not _is_ours(bucket, side):
+        return
+    try:
+        side.handle(event)
+    except NotFound:
+        if not side.report_stray(event.key):  # an update to a study that does not exist can never be handled
+            raise
+    except _PERMANENT_ERRORS as error:
+        log.error("%s: acknowledged without a retry, because it can never be handled: %s", type(error).__name__, error)
+
+
+def _answer(bucket: str, probe: str, side: Side) -> None:
+    if _is_ours(bucket, side) and side.responder is not None:
+        side.responder.answer(probe, "event")
+
+
+def _is_ours(bucket: str, side: Side) -> bool:
+    if side.bucket is not None and bucket == side.bucket.rstrip("/"):  # open_store also ignores a final slash
+        return True
+    log.error("acknowledged and ignored: the object is in %s, but this function serves %s", bucket, side.bucket)
+    return False
+
+
+def _opened(side: Callable[[], Side]) -> Side:
+    """Open the party's stores, and add the client's id to the log context."""
+    opened = side()
+    if opened.client is not None:
+        context.set({**(context.get() or {}), "client": opened.client})
+    return opened
+
+
+@contextmanager
+def _merge_pauses() -> Iterator[None]:
+    """Convert an exception group that holds only pauses into a single TrainingPaused."""
+    try:
+        yield
+    except ExceptionGroup as group:
+        if group.split(TrainingPaused)[1] is not None:
+            raise
+        raise TrainingPaused("; ".join(map(str, group.exceptions))) from group
+
+
+@contextmanager
+def _logged(step: str, **known: Any) -> Iterator[None]:
+    """Add the step's fields to every log line in this context, and finally log its outcome and duration."""
+    token = context.set({"step": step, **known})
+    began = time.monotonic()  # noqa: TID251 - only for the log
+    try:
+        yield
+    except TrainingPaused as pause:
+        _log_end(logging.INFO, began, "paused", f"{step} paused: {pause}")
+        raise
+    except Exception as error:
+        _log_end(logging.ERROR, began, "failed", f"{step} failed: {_describe_error(error)}")
+        raise
+    else:
+        _log_end(logging.INFO, began, "done", f"{step} done")
+    finally:
+        context.reset(token)
+
+
+def _log_end(level: int, began: float, outcome: str, message: str) -> None:
+    seconds = round(time.monotonic() - began, 3)  # noqa: TID251
+    log.log(level, "%s", message, extra={"fields": {"seconds": seconds, "outcome": outcome}})
+
+
+def _describe_error(error: BaseException) -> str:
+    """Return the class and text of an error, or of all that a group holds; alerts look for the class."""
+    if isinstance(error, BaseExceptionGroup):
+        return "; ".join(map(_describe_error, error.exceptions))
+    return f"{type(error).__name__}: {error}"

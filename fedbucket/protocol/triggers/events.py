@@ -1,0 +1,194 @@
+"""Parse each cloud's "object created" notification into one event type.
+
+A payload is a plain mapping that the function has parsed from JSON. If it does not identify the created object and its
+version, parsing raises an error. All other fields are ignored, because the platforms add new ones.
+
+Notifications arrive at least once, and may be late or out of order. A bucket may hold unrelated objects, so a key can
+be any text here, and `exchange.keys.parse` identifies it.
+"""
+
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import unquote_plus
+
+from fedbucket.protocol.errors import InvalidEvent
+
+_GCS_CREATED = "OBJECT_FINALIZE"
+_EVENTARC_CREATED = "google.cloud.storage.object.v1.finalized"
+_AZURE_CREATED = "Microsoft.Storage.BlobCreated"
+_S3_CREATED = "ObjectCreated:"
+_S3_TEST = "s3:TestEvent"  # sent once, when a notification is configured
+
+_AZURE_ACCOUNT = re.compile(r".*/storageAccounts/([a-z0-9]{3,24})", re.IGNORECASE | re.ASCII)
+_AZURE_BLOB = re.compile(r"/blobServices/default/containers/([^/]+)/blobs/(.+)", re.DOTALL)
+
+
+@dataclass(frozen=True)
+class ObjectCreated:
+    """One notification. It may arrive twice, late or out of order.
+
+    Attributes:
+        bucket: the part of the bucket's URL after `gs://`, `az://` or `s3://`; in Azure, account/container.
+        key: the object's key, without URL escapes.
+        id: the platform's id of the event, which a redelivery repeats.
+        version: the object's version, if the platform reports it.
+        attempt: the number of deliveries, including this one; 1 if the platform does not report it.
+    """
+
+    bucket: str
+    key: str
+    id: str
+    version: str | None = None
+    attempt: int = field(default=1, compare=False)  # a redelivery is the same event
+
+
+def parse_json(body: bytes | str) -> Any:
+    """Return the JSON in a message; raises InvalidEvent."""
+    try:
+        return json.loads(body)
+    except (ValueError, RecursionError) as error:
+        raise InvalidEvent(f"a message: expected JSON, got {_shown(body)}") from error
+
+
+def from_gcs(headers: Mapping[str, Any], body: Any) -> list[ObjectCreated]:
+    """Return the created object of a GCS notification, with its generation; an empty list for other event types.
+
+    Args:
+        headers: the request's headers, in any case, or a CloudEvent's attributes, which are the same without `ce-`.
+        body: the parsed Pub/Sub push message of a bucket notification. From Eventarc it is the object resource, and
+            `headers` describe the event.
+
+    Raises:
+        InvalidEvent: the type is missing, or a creation event lacks its id, bucket, name or generation.
+    """
+    if isinstance(body, Mapping) and "message" in body:
+        return _from_notification(body)
+    attributes = {name.lower(): value for name, value in headers.items()}
+    attributes |= {name[3:]: value for name, value in attributes.items() if name.startswith("ce-")}
+    if _text(attributes, "type", "a GCS event") != _EVENTARC_CREATED:
+        return []
+    created = ObjectCreated(
+        bucket=_text(body, "bucket", "a GCS object"),
+        key=_text(body, "name", "a GCS object"),
+        id=_text(attributes, "id", "a GCS event"),
+        version=_text(body, "generation", "a GCS object"),
+    )
+    return [created]
+
+
+def from_event_grid(events: Any) -> list[ObjectCreated]:
+    """Return the created objects of an Event Grid delivery, with their ETags. Other event types are skipped.
+
+    Args:
+        events: an array, as a webhook receives it, or one event, as a queue message holds it. Both the Event Grid
+            schema and CloudEvents 1.0 are accepted.
+
+    Raises:
+        InvalidEvent: it is neither, or a creation event lacks its id, account, container, name or eTag.
+    """
+    return list(_from_event_grid([events] if isinstance(events, Mapping) else events))
+
+
+def from_s3(event: Any) -> list[ObjectCreated]:
+    """Return the created objects of an S3 notification, with their ETags. Other event types are skipped.
+
+    S3 events have no id, so one is built from the bucket, key and ETag, which a redelivery repeats.
+
+    Raises:
+        InvalidEvent: there are no records, or a creation event lacks its bucket, key or eTag.
+    """
+    return list(_from_s3(event))
+
+
+def _from_notification(push: Mapping[str, Any]) -> list[ObjectCreated]:
+    """Parse a Pub/Sub push. The message's attributes are enough, so its data, the object resource, are ignored."""
+    attributes = _mapping(push["message"], "a Pub/Sub message").get("attributes")
+    if _text(attributes, "eventType", "a GCS notification") != _GCS_CREATED:
+        return []
+    attempt = push.get("deliveryAttempt")  # set only if the subscription has a dead-letter topic
+    created = ObjectCreated(
+        bucket=_text(attributes, "bucketId", "a GCS notification"),
+        key=_text(attributes, "objectId", "a GCS notification"),
+        id=_text(push["message"], "messageId", "a Pub/Sub message"),
+        version=_text(attributes, "objectGeneration", "a GCS notification"),
+        attempt=attempt if isinstance(attempt, int) else 1,
+    )
+    return [created]
+
+
+def _from_event_grid(events: Any) -> Iterator[ObjectCreated]:
+    for event in _items(events, "an Event Grid delivery"):
+        cloud_event = isinstance(event, Mapping) and "specversion" in event
+        kind, source = ("type", "source") if cloud_event else ("eventType", "topic")
+        if _text(event, kind, "an Event Grid event") != _AZURE_CREATED:
+            continue
+        account = _match(_AZURE_ACCOUNT, event, source)
+        container, key = _match(_AZURE_BLOB, event, "subject").groups()
+        yield ObjectCreated(
+            bucket=f"{account[1].lower()}/{container}",
+            key=key,
+            id=_text(event, "id", "an Event Grid event"),
+            version=_etag(event.get("data"), "data of an Event Grid event"),
+        )
+
+
+def _from_s3(event: Any) -> Iterator[ObjectCreated]:
+    if isinstance(event, Mapping) and event.get("Event") == _S3_TEST:
+        return
+    records = event.get("Records") if isinstance(event, Mapping) else None
+    for record in _items(records, "Records of an S3 event"):
+        if not _text(record, "eventName", "an S3 record").removeprefix("s3:").startswith(_S3_CREATED):
+            continue
+        s3 = _mapping(record.get("s3"), "s3 of an S3 record")
+        bucket = _text(s3.get("bucket"), "name", "an S3 bucket")
+        key = _unquoted(_text(s3.get("object"), "key", "an S3 object"))
+        version = _etag(s3.get("object"), "an S3 object")
+        yield ObjectCreated(bucket, key, f"{bucket}/{key}@{version}", version)
+
+
+def _mapping(value: Any, what: str) -> Mapping[str, Any]:
+    if not isinstance(value, Mapping):
+        raise InvalidEvent(f"{what}: expected an object, got {_shown(value)}")
+    return value
+
+
+def _items(value: Any, what: str) -> Sequence[Any]:
+    if not isinstance(value, Sequence) or isinstance(value, (str, bytes)):
+        raise InvalidEvent(f"{what}: expected a list, got {_shown(value)}")
+    return value
+
+
+def _text(container: Any, field: str, what: str) -> str:
+    value = _mapping(container, what).get(field)
+    if not isinstance(value, str) or not value:
+        raise InvalidEvent(f"{what}: expected text in {field!r}, got {_shown(value)}")
+    return value
+
+
+def _match(pattern: re.Pattern[str], event: Mapping[str, Any], field: str) -> re.Match[str]:
+    text = _text(event, field, "an Event Grid event")
+    match = pattern.fullmatch(text)
+    if match is None:
+        raise InvalidEvent(f"an Event Grid event: expected {field!r} like {pattern.pattern}, got {_shown(text)}")
+    return match
+
+
+def _etag(container: Any, what: str) -> str:
+    if not (etag := _text(container, "eTag", what).strip('"')):
+        raise InvalidEvent(f"{what}: the eTag is empty")
+    return etag
+
+
+def _unquoted(key: str) -> str:
+    try:
+        return unquote_plus(key, errors="strict")
+    except UnicodeDecodeError as error:
+        raise InvalidEvent(f"an S3 object: the key {_shown(key)} is not UTF-8") from error
+
+
+def _shown(value: Any) -> str:
+    text = repr(value)
+    return text if len(text) <= 80 else text[:77] + "…"

@@ -1,0 +1,67 @@
+"""The version of fedbucket that a study needs, and what a party that is too old can still read of it."""
+
+from typing import Annotated
+
+from pydantic import ConfigDict, Field, ValidationError
+
+from fedbucket._version import __version__
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import Message, find, sha256
+from fedbucket.protocol.errors import InvalidDocument, UpgradeNeeded
+from fedbucket.protocol.settings import FederationName, Identifier
+from fedbucket.protocol.settings.releases import parse_version
+from fedbucket.protocol.stores import Store
+
+Version = Annotated[str, Field(pattern=r"^[0-9]{1,6}(\.[0-9]{1,6}){2}[0-9a-z.+-]{0,40}$")]
+
+FIRST_VERSION = "0.2.0"
+"""The first version with consortiums. It neither reads a study's `Requirement` nor sends heartbeats."""
+
+# The errors of pydantic that a new setting, a new value or a wider range causes.
+_SIGNS_OF_NEWER = {"extra_forbidden", "literal_error", "enum", "union_tag_invalid", "less_than_equal"}
+
+
+class Extensible(Message):
+    """A document that parties of all versions read. A later version may add fields, which are ignored."""
+
+    model_config = ConfigDict(extra="ignore")
+
+
+class Requirement(Extensible):
+    """`public/version.json`: the oldest version with which a party can take part in a study.
+
+    Attributes:
+        roster: the study's clients, for a member that cannot read its settings.
+    """
+
+    federation: FederationName
+    version: Version
+    roster: tuple[Identifier, ...]
+
+
+def is_older(version: str, other: str) -> bool:
+    """Return whether `version` precedes `other`."""
+    return parse_version(version) < parse_version(other)
+
+
+def read_requirement(store: Store, federation: str) -> Requirement | None:
+    """Return what a study states; None if version 0.2.0 proposed it, or if it is no study."""
+    return find(store, str(keys.RequiredVersion(federation)), Requirement)
+
+
+def require_version(store: Store, federation: str) -> None:
+    """Raise UpgradeNeeded if a study states a later version than this one."""
+    stated = read_requirement(store, federation)
+    if stated is not None and is_older(__version__, stated.version):
+        problem = f"{federation} needs fedbucket {stated.version}, and this is {__version__}: upgrade it to take part"
+        raise UpgradeNeeded(problem, sha256(store.read(str(keys.Settings(federation)))), stated.roster)
+
+
+def explain_unreadable(store: Store, federation: str, data: bytes, error: InvalidDocument) -> None:
+    """Raise UpgradeNeeded if a later version has written the settings `data`, whose parsing raised `error`."""
+    require_version(store, federation)
+    cause = error.__cause__
+    if isinstance(cause, ValidationError) and any(each["type"] in _SIGNS_OF_NEWER for each in cause.errors()):
+        stated = read_requirement(store, federation)
+        problem = f"{error}. A newer version of fedbucket than {__version__} probably wrote this: upgrade to take part"
+        raise UpgradeNeeded(problem, sha256(data), stated.roster if stated else None) from error

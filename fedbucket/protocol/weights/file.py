@@ -1,0 +1,168 @@
+"""Read weight files in blocks, at a pinned version, so that memory does not depend on the model's size.
+
+A `Piece` is a run of elements of one tensor, independent of any file. The same pieces can therefore read two files that
+hold the same tensors in different orders or dtypes.
+"""
+
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.protocol.stores import Readable
+from fedbucket.protocol.stores.cached import locate
+from fedbucket.protocol.weights.layout import (
+    MAX_HEADER_BYTES,
+    NUMPY_DTYPES,
+    Layout,
+    Tensor,
+    TensorCache,
+    decode,
+    read_layout,
+)
+
+_COMPARED = 2**20  # elements that are compared at a time
+_DIGEST_BLOCK = 2**23  # bytes per request: a compromise between the number of requests and memory
+
+
+@dataclass(frozen=True)
+class WeightFile:
+    """A weight file in a store, pinned to the version whose layout was read. `forgeable` is as in `ObjectInfo`."""
+
+    store: Readable
+    key: str
+    version: str
+    layout: Layout
+    forgeable: bool = False
+
+    def read_head(self) -> bytes:
+        """Return the bytes before the tensor data; raises as `read_raw`."""
+        data = bytearray(self.layout.data_begin)
+        self.store.read_into(self.key, 0, memoryview(data), self.version)
+        return bytes(data)
+
+    def read_raw(self, pieces: Iterable["Piece"], buffer: memoryview | None = None) -> Iterator[tuple[str, memoryview]]:
+        """Yield the bytes of `pieces` in order, each run with its dtype. Adjacent pieces share one request.
+
+        Args:
+            buffer: memory that every run is read into, so that a run is valid only until the next is yielded. By
+                default each run gets new memory, which costs as much time as the read.
+
+        Raises:
+            VersionMismatch: the file was replaced since its layout was read.
+        """
+        for dtype, begin, end in _runs(pieces, self.layout):
+            data = np.empty(end - begin, np.uint8).data if buffer is None else buffer[: end - begin]
+            self.store.read_into(self.key, self.layout.data_begin + begin, data, self.version)
+            yield dtype, data
+
+    def read(self, pieces: Iterable["Piece"], buffer: memoryview | None = None) -> Iterator[NDArray[Any]]:
+        """Yield the elements of `pieces` in order, 1-D. Arguments and errors are as for `read_raw`."""
+        for dtype, data in self.read_raw(pieces, buffer):
+            yield decode(dtype, data)
+
+
+@dataclass(frozen=True)
+class Piece:
+    """Elements start…start+count of the tensor called `name`."""
+
+    name: str
+    start: int
+    count: int
+
+
+def open_weights(
+    store: Readable,
+    key: str,
+    version: str | None = None,
+    max_header_bytes: int = MAX_HEADER_BYTES,
+    alike: TensorCache | None = None,
+) -> WeightFile:
+    """Open the file at `key`, at `version` or else its current one. `alike` is as for `read_layout`.
+
+    Raises:
+        NotFound, VersionMismatch: from the store.
+        InvalidTensorFile: the header is invalid.
+    """
+    info = locate(store, key)
+    pinned = version or info.version
+
+    def read(offset: int, count: int) -> bytes:
+        data = bytearray(count)
+        store.read_into(key, offset, memoryview(data), pinned)
+        return bytes(data)
+
+    forgeable = info.forgeable or pinned != info.version  # the store may now report a more precise version
+    return WeightFile(store, key, pinned, read_layout(read, info.size, max_header_bytes, alike), forgeable)
+
+
+def digest(file: WeightFile) -> str:
+    """Return the SHA-256 of the whole file, read at its version."""
+    return digest_object(file.store, file.key, file.version, file.layout.size)
+
+
+def digest_object(store: Readable, key: str, version: str, size: int) -> str:
+    """Return the SHA-256 of an object of `size` bytes, whatever it holds; raises NotFound, VersionMismatch."""
+    found = hashlib.sha256()
+    for begin in range(0, size, _DIGEST_BLOCK):
+        data = bytearray(min(_DIGEST_BLOCK, size - begin))
+        store.read_into(key, begin, memoryview(data), version)
+        found.update(data)
+    return found.hexdigest()
+
+
+def stripes(found: Sequence[Tensor], elements: int) -> Iterator[list[Piece]]:
+    """Yield the tensors' elements, in order, in stripes of at most `elements`; empty tensors are left out."""
+    stripe: list[Piece] = []
+    room = elements
+    for tensor in found:
+        start = 0
+        while start < tensor.count:
+            count = min(room, tensor.count - start)
+            stripe.append(Piece(tensor.name, start, count))
+            start, room = start + count, room - count
+            if room == 0:
+                yield stripe
+                stripe, room = [], elements
+    if stripe:
+        yield stripe
+
+
+def _runs(pieces: Iterable[Piece], layout: Layout) -> Iterator[tuple[str, int, int]]:
+    """Merge adjacent pieces, and yield the dtype and the begin and end offsets of each run."""
+    dtype, begin, end = "", 0, 0
+    for piece in pieces:  # a hot loop: once per tensor, stripe and update
+        tensor = layout.tensors[piece.name]
+        itemsize = NUMPY_DTYPES[tensor.dtype].itemsize
+        start = tensor.begin + piece.start * itemsize
+        if (dtype, end) != (tensor.dtype, start):
+            if end > begin:
+                yield dtype, begin, end
+            dtype, begin = tensor.dtype, start
+        end = start + piece.count * itemsize
+    if end > begin:
+        yield dtype, begin, end
+
+
+def read_all(file: WeightFile, pieces: Sequence[Piece]) -> NDArray[np.float64]:
+    """Return the elements of `pieces` in order, 1-D, float64."""
+    values = np.empty(sum(piece.count for piece in pieces))
+    start = 0
+    for block in file.read(pieces):
+        values[start : start + len(block)] = block
+        start += len(block)
+    return values
+
+
+def weights_differ(first: WeightFile, last: WeightFile) -> bool:
+    """Return whether two models differ in a floating-point tensor; reading stops at the first difference."""
+    for tensor in last.layout.floating:
+        for start in range(0, tensor.count, _COMPARED):
+            pieces = [Piece(tensor.name, start, min(_COMPARED, tensor.count - start))]
+            before, after = (b"".join(data for _, data in model.read_raw(pieces)) for model in (first, last))
+            if before != after:
+                return True
+    return False

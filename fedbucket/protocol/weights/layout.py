@@ -1,0 +1,319 @@
+"""Read and write the safetensors header and layout, with ranged reads and stricter checks than most readers.
+
+A file has three parts: 8 bytes with the header's length (little endian), the header, and the tensor data (little
+endian, row-major). The header is JSON: name → {dtype, shape, data_offsets}, and `__metadata__`, which maps strings to
+strings. The tensors must be contiguous from the first byte of the data to the end of the file. The format itself
+(https://huggingface.co/docs/safetensors) is less strict.
+"""
+
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from math import prod
+from types import MappingProxyType
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.protocol import strict_json
+from fedbucket.protocol.errors import InvalidTensorFile
+
+MAX_TENSORS = 50_000  # far more than any real checkpoint, which has a few per model tensor; parsing a million took 30 s
+MAX_HEADER_BYTES = 16 * 2**20  # about 300 per tensor at that limit; the format itself allows 100 MB
+MAX_METADATA = 1000  # entries; fedbucket writes a dozen, and reading a model with a million took 15 s
+METADATA = "__metadata__"
+_SHORT = 16_384  # headers up to this many bytes are cached, which includes most table models'
+_METADATA_FIRST = f'{{"{METADATA}":'.encode()
+_MAX_DIMENSIONS = 32  # the limit of NumPy 1
+
+# NumPy has no BF16. Its bits, which are the upper half of a float32's, are carried as uint16.
+NUMPY_DTYPES: dict[str, np.dtype[Any]] = {
+    "F64": np.dtype("<f8"),
+    "F32": np.dtype("<f4"),
+    "F16": np.dtype("<f2"),
+    "BF16": np.dtype("<u2"),
+    "I64": np.dtype("<i8"),
+    "I32": np.dtype("<i4"),
+    "I16": np.dtype("<i2"),
+    "I8": np.dtype("i1"),
+    "U64": np.dtype("<u8"),
+    "U32": np.dtype("<u4"),
+    "U16": np.dtype("<u2"),
+    "U8": np.dtype("u1"),
+    "BOOL": np.dtype("?"),
+}
+FLOATING = frozenset({"F64", "F32", "F16", "BF16"})
+LARGEST = {"F64": 1.7976931348623157e308, "F32": 3.4028234663852886e38, "F16": 65504.0, "BF16": 3.3895313892515355e38}
+_MEAN_ERROR = 2.0**-40  # a bound on the relative float64 error of a mean of 4,000 updates
+_NAMES = {dtype: name for name, dtype in NUMPY_DTYPES.items() if name != "BF16"}
+
+
+@dataclass(frozen=True, slots=True)
+class Tensor:
+    """One tensor's entry in a header. `begin` and `end` are byte offsets in the data after the header."""
+
+    name: str
+    dtype: str
+    shape: tuple[int, ...]
+    begin: int
+    end: int
+
+    @property
+    def count(self) -> int:
+        """The number of elements."""
+        return prod(self.shape)
+
+    @property
+    def floating(self) -> bool:
+        """Whether it is a floating-point tensor. Only these are uploaded; others stay as in the global model."""
+        return self.dtype in FLOATING
+
+
+@dataclass(frozen=True)
+class Layout:
+    """A file's header: its tensors in the order of their bytes, its metadata, and its size in bytes."""
+
+    tensors: Mapping[str, Tensor]
+    metadata: dict[str, str]
+    data_begin: int
+    size: int
+
+    @property
+    def floating(self) -> list[Tensor]:
+        """The floating-point tensors, in the order of their bytes."""
+        return [tensor for tensor in self.tensors.values() if tensor.floating]
+
+
+TensorCache = dict[bytes, dict[str, Tensor]]  # a cache of parsed tensors, by the part of a header that describes them
+
+
+def read_layout(
+    read: Callable[[int, int], bytes],
+    size: int,
+    max_header_bytes: int = MAX_HEADER_BYTES,
+    alike: TensorCache | None = None,
+) -> Layout:
+    """Return the layout of a file of `size` bytes, whose ranges `read(offset, count)` returns.
+
+    Args:
+        alike: a cache of the tensor descriptions in earlier headers, which this call extends. A header with a known
+            description shares that object and is not parsed. Most clients' files have the same one, and it takes 400
+            bytes per tensor.
+
+    Raises:
+        InvalidTensorFile: the file is invalid. The message says why.
+    """
+    if size < 8:
+        raise InvalidTensorFile(f"expected a safetensors file, at least 8 bytes; this one has {size}")
+    length, limit = int.from_bytes(read(0, 8), "little"), min(max_header_bytes, size - 8)
+    if not 2 <= length <= limit:
+        raise InvalidTensorFile(f"header of {length} bytes, expected 2…{limit}: not a safetensors file, or truncated")
+    header = read(8, length)
+    if alike is None and length <= _SHORT:
+        metadata, tensors = _parse_short(header)
+    else:
+        metadata, tensors = _parse_header(header, {} if alike is None else alike)
+    _check_contiguous(tensors.values(), size - 8 - length)
+    return Layout(tensors, dict(metadata), 8 + length, size)
+
+
+def layout_of(data: bytes) -> Layout:
+    """Return the layout of a whole file in memory; raises InvalidTensorFile."""
+    return read_layout(lambda offset, count: data[offset : offset + count], len(data))
+
+
+def encode_header(
+    tensors: Mapping[str, tuple[str, tuple[int, ...]]], metadata: Mapping[str, str], order: Sequence[str] | None = None
+) -> bytes:
+    """Return the bytes before the data, for tensors given as name → (dtype, shape).
+
+    The tensors' bytes follow in `order`, by default that of `file_order`. The same arguments give the same bytes.
+    """
+    entries: dict[str, Any] = {METADATA: dict(sorted(metadata.items()))} if metadata else {}
+    offset = 0
+    for name in order or file_order(tensors):
+        dtype, shape = tensors[name]
+        end = offset + prod(shape) * NUMPY_DTYPES[dtype].itemsize
+        entries[name] = {"dtype": dtype, "shape": list(shape), "data_offsets": [offset, end]}
+        offset = end
+    header = json.dumps(entries, separators=(",", ":"), ensure_ascii=False).encode()
+    header += b" " * (-len(header) % 8)  # aligns the data, as the format recommends
+    return len(header).to_bytes(8, "little") + header
+
+
+def size_of(header: bytes) -> int:
+    """Return the size of the whole file that starts with this result of `encode_header`."""
+    entries = json.loads(header[8:])
+    return len(header) + max(
+        (entry["data_offsets"][1] for name, entry in entries.items() if name != METADATA), default=0
+    )
+
+
+def file_order(tensors: Mapping[str, tuple[str, tuple[int, ...]]]) -> list[str]:
+    """Return the names in the order in which their bytes are written. Wide dtypes come first, for alignment."""
+    return sorted(tensors, key=lambda name: (-NUMPY_DTYPES[tensors[name][0]].itemsize, name))
+
+
+def written_order(layout: Layout) -> list[Tensor]:
+    """Return the tensors in the order of `file_order`, in which every global model is written."""
+    shapes = {tensor.name: (tensor.dtype, tensor.shape) for tensor in layout.tensors.values()}
+    return [layout.tensors[name] for name in file_order(shapes)]
+
+
+def dump(arrays: Mapping[str, NDArray[Any]], metadata: Mapping[str, str]) -> bytes:
+    """Return the file that holds `arrays`; raises InvalidTensorFile for a dtype that the format lacks."""
+    return b"".join(parts(arrays, metadata))
+
+
+def parts(arrays: Mapping[str, NDArray[Any]], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
+    """Yield the result of `dump` in parts: the header, then each tensor. Raises as `dump`."""
+    shapes: dict[str, tuple[str, tuple[int, ...]]] = {}
+    if METADATA in arrays:
+        raise InvalidTensorFile(
+            f"tensor {METADATA!r}: the format keeps this name for itself; give the parameter another"
+        )
+    for name, array in arrays.items():
+        if (dtype := _NAMES.get(array.dtype.newbyteorder("<"))) is None:
+            raise InvalidTensorFile(f"tensor {name!r}: dtype {array.dtype} has no place in a weight file")
+        shapes[name] = (dtype, array.shape)
+    yield encode_header(shapes, metadata)
+    for name in file_order(shapes):
+        yield np.ascontiguousarray(arrays[name], NUMPY_DTYPES[shapes[name][0]]).reshape(-1).view(np.uint8).data
+
+
+def load(data: bytes) -> dict[str, NDArray[Any]]:
+    """Return the tensors of a file by name, BF16 widened to float32; raises InvalidTensorFile."""
+    layout = layout_of(data)
+    inside = memoryview(data)[layout.data_begin :]
+    return {
+        tensor.name: decode(tensor.dtype, inside[tensor.begin : tensor.end]).reshape(tensor.shape)
+        for tensor in layout.tensors.values()
+    }
+
+
+def count_floating(arrays: Mapping[str, NDArray[Any]]) -> int:
+    """Return the number of elements in all floating-point tensors, which are the ones that are uploaded."""
+    return sum(array.size for array in arrays.values() if np.issubdtype(array.dtype, np.floating))
+
+
+def decode(dtype: str, data: bytes | bytearray | memoryview) -> NDArray[Any]:
+    """Return the elements in `data`, 1-D and without a copy. BF16 is converted to float32."""
+    array = np.frombuffer(data, NUMPY_DTYPES[dtype])
+    return (array.astype("<u4") << 16).view("<f4") if dtype == "BF16" else array
+
+
+def encode(dtype: str, values: NDArray[np.float64]) -> NDArray[Any]:
+    """Round `values` to `dtype`, to nearest with ties to even. BF16 is returned as uint16, via float32.
+
+    A value that is too large for the dtype becomes infinite, and NaN stays NaN.
+    """
+    with np.errstate(over="ignore"):
+        rounded: NDArray[Any] = values.astype("<f4" if dtype == "BF16" else NUMPY_DTYPES[dtype])
+    if dtype != "BF16":
+        return rounded
+    bits: NDArray[np.uint32] = rounded.view("<u4")
+    upper: NDArray[np.uint16] = ((bits + 0x7FFF + ((bits >> 16) & 1)) >> 16).astype("<u2")
+    upper[np.isnan(rounded)] = 0x7FC0  # rounding up would turn some NaNs into -0.0
+    return upper
+
+
+def fits(dtype: str, value: float) -> bool:
+    """Return whether `value`, and any mean of values up to it, is finite in `dtype`; False for NaN."""
+    with np.errstate(over="ignore"):
+        greatest = np.array([value]) * (1.0 if dtype == "F64" else 1 + _MEAN_ERROR)
+    return bool(np.isfinite(decode(dtype, encode(dtype, greatest).data))[0])
+
+
+@lru_cache(maxsize=64)  # a model's header is read several times for each client
+def _parse_short(header: bytes) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
+    metadata, tensors = _parse_header(header, {})
+    return MappingProxyType(metadata), MappingProxyType(tensors)
+
+
+def _parse_header(header: bytes, alike: TensorCache) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
+    if (parts := _split(header)) is None:
+        entries = _parse_json(header)
+        return _parse_metadata(entries.pop(METADATA, {})), _parse_tensors(entries)
+    metadata, described = parts
+    if described not in alike:
+        alike[described] = _parse_tensors(_parse_json(described))
+    return _parse_metadata(metadata), alike[described]
+
+
+def _split(header: bytes) -> tuple[Any, bytes] | None:
+    """Return the metadata, and the JSON object of the tensors alone; None where the metadata do not come first."""
+    if not header.startswith(_METADATA_FIRST):
+        return None
+    try:
+        text = header.decode()
+        metadata, end = strict_json.first(text, len(_METADATA_FIRST))
+    except ValueError:
+        return None  # the whole header is not JSON either, and is rejected later
+    # Strip the padding, whose length depends on the metadata.
+    return (metadata, b"{" + text[end + 1 :].rstrip(" ").encode()) if text.startswith(',"', end) else None
+
+
+def _parse_json(data: bytes) -> dict[str, Any]:
+    try:
+        header = strict_json.loads(data)
+    except ValueError as error:
+        raise InvalidTensorFile(f"the header is not JSON as the format has it: {error}") from error
+    if not isinstance(header, dict):
+        raise InvalidTensorFile(f"the header is a JSON {type(header).__name__}, expected an object")
+    return header
+
+
+def _parse_tensors(entries: dict[str, Any]) -> dict[str, Tensor]:
+    if METADATA in entries:  # it was also the first entry
+        raise InvalidTensorFile(f"{METADATA} occurs twice")
+    if len(entries) > MAX_TENSORS:
+        raise InvalidTensorFile(f"the header describes {len(entries)} tensors, expected at most {MAX_TENSORS}")
+    tensors = sorted(
+        (_parse_tensor(*entry) for entry in entries.items()), key=lambda tensor: (tensor.begin, tensor.end)
+    )
+    return {tensor.name: tensor for tensor in tensors}
+
+
+def _parse_metadata(metadata: Any) -> dict[str, str]:
+    if not isinstance(metadata, dict) or not all(isinstance(value, str) for value in metadata.values()):
+        raise InvalidTensorFile(f"{METADATA} must map text to text")
+    if len(metadata) > MAX_METADATA:
+        raise InvalidTensorFile(f"{METADATA} has {len(metadata)} names, expected at most {MAX_METADATA}")
+    return metadata
+
+
+def _parse_tensor(name: str, entry: Any) -> Tensor:
+    if not isinstance(entry, dict) or set(entry) != {"dtype", "shape", "data_offsets"}:
+        raise InvalidTensorFile(f"tensor {name!r}: expected dtype, shape and data_offsets")
+    dtype, shape, offsets = entry["dtype"], entry["shape"], entry["data_offsets"]
+    if not isinstance(dtype, str) or dtype not in NUMPY_DTYPES:
+        raise InvalidTensorFile(f"tensor {name!r}: unknown dtype {dtype!r}")
+    if not _sizes(shape) or not _sizes(offsets) or len(offsets) != 2:
+        raise InvalidTensorFile(f"tensor {name!r}: shape and data_offsets must be lists of whole numbers ≥ 0")
+    itemsize = NUMPY_DTYPES[dtype].itemsize
+    if len(shape) > _MAX_DIMENSIONS or prod(size or 1 for size in shape) * itemsize >= 2**63:
+        raise InvalidTensorFile(f"tensor {name!r}: a shape of {len(shape)} dimensions that no array can have")
+    length = prod(shape) * itemsize
+    if offsets[1] - offsets[0] != length:
+        raise InvalidTensorFile(f"tensor {name!r}: {dtype} of shape {shape} takes {length} bytes, not {offsets}")
+    return Tensor(name, dtype, tuple(shape), offsets[0], offsets[1])
+
+
+def _sizes(values: Any) -> bool:
+    return isinstance(values, list) and all(type(value) is int and 0 <= value < 2**63 for value in values)
+
+
+def _check_contiguous(tensors: Iterable[Tensor], size: int) -> None:
+    end = 0
+    for tensor in tensors:
+        if tensor.begin != end:
+            raise InvalidTensorFile(
+                f"tensor {tensor.name!r} begins at byte {tensor.begin} of the data, expected {end}: a gap or an overlap"
+            )
+        end = tensor.end
+    if end != size:
+        raise InvalidTensorFile(
+            f"the tensors end at byte {end} of the data, the file at {size}: truncated, or something was appended"
+        )

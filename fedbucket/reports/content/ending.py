@@ -1,0 +1,51 @@
+"""How a run ended, in words."""
+
+from datetime import date
+
+from fedbucket.protocol import endings
+from fedbucket.reports.content.facts import Run
+from fedbucket.wording import count, sentence
+
+
+def ending(run: Run) -> str:
+    """Return how the run ended, or how far it has come, as a clause."""
+    done, planned = len(run.rounds) or run.hidden_rounds, run.planned_rounds
+    rounds = f"{done} of {planned} rounds" if planned and planned != done else count(done, "round")
+    if run.waiting:
+        return "Waiting for approvals"
+    if run.finished is not None and never_started(run):
+        return sentence(endings.ending(0, run.finished))
+    if run.finished is None:
+        return f"Not finished: {rounds} so far" if done else "Not finished: no round has closed yet"
+    if run.finished == "rounds":
+        return f"Finished: {'its one round is' if done == 1 else f'all {done} rounds are'} done"
+    return f"Stopped after {rounds}: {endings.REASONS.get(run.finished, run.finished)}"
+
+
+def never_started(run: Run) -> bool:
+    """Return whether a study ended before its first round."""
+    return not (run.rounds or run.hidden_rounds) and run.finished in {"declined", "unapproved", "stopped"}
+
+
+def has_failed(run: Run) -> bool:
+    """Return whether the run has ended otherwise than agreed, or has not ended."""
+    return run.finished in {None, "void", "abandoned"} or run.warning is not None
+
+
+def format_date(run: Run) -> str:
+    """Return the run's day, such as "9 March 2026"; empty if it is not recorded."""
+    if not run.date:
+        return ""
+    day = date.fromisoformat(run.date)
+    return f"{day.day} {day:%B %Y}"
+
+
+def explain_no_answer(run: Run) -> str:
+    """Return why the run has no answer."""
+    if run.hidden_rounds:
+        return "Per-round results are not shown: the credentials that made this page cannot read rounds/."
+    if not run.rounds:
+        return "No round was run." if run.finished else "No round has closed yet."
+    if not run.trained:
+        return "No round averaged an update: the last model is the first one, untrained."
+    return "There is no result." if run.finished else "The answer and the baselines follow once the run has finished."

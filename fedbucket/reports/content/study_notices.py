@@ -1,0 +1,107 @@
+"""The notices that follow from a study's settings. Whoever proposes, reviews or reads it sees the same ones."""
+
+from collections.abc import Iterator, Sequence
+
+from fedbucket.client.privacy.noise_level import list_noise_warnings
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.results.privacy import NO_COLLUSION, WEAK_EPSILON
+from fedbucket.learners.results.rounding import format_spent, round_epsilon
+from fedbucket.learners.sums.plans import forecast_study, unused_settings, warn_of_superseded
+from fedbucket.protocol.notices import FOLDED_IN_RESULTS, Notice, without_repeats
+from fedbucket.protocol.privacy.promise import TotalEpsilon, can_cost_both_totals, state_total_epsilon
+from fedbucket.protocol.privacy.statement import EXACT_SUMS
+from fedbucket.protocol.settings import FederationSettings
+
+_NO_DP = "This study has no differential privacy."
+
+
+def list_study_notices(
+    settings: FederationSettings,
+    event_rate: float | None = None,
+    total: TotalEpsilon | None = None,
+    weights: int | None = None,
+) -> tuple[Notice, ...]:
+    """Return what a study's settings say about its protection, and what they forecast about its answer.
+
+    Args:
+        event_rate: the expected share of rows with the outcome, instead of the one that a forecast assumes.
+        total: what one member's ledger will charge; None for the cost at the study's own δ.
+        weights: how many weights a task trains; None if that is unknown.
+    """
+    forecasts = list_noise_warnings(settings, weights) if weights else forecast_study(settings, event_rate).notices
+    return without_repeats([*_list_terms(settings, total), *forecasts])
+
+
+def add_study_notices(settings: FederationSettings, found: Sequence[Notice]) -> tuple[Notice, ...]:
+    """Return a result's notices, and those of the study's terms that it does not state in its own words.
+
+    Forecasts are not added, because the result shows what came of them.
+    """
+    stated = {notice.code for notice in found} | FOLDED_IN_RESULTS.keys()
+    return without_repeats([*found, *(notice for notice in _list_terms(settings) if notice.code not in stated)])
+
+
+def list_launch_notices(settings: FederationSettings, with_terms: bool) -> list[Notice]:
+    """Return what a local run prints before it starts.
+
+    Args:
+        with_terms: whether a person must see the terms before the result repeats them.
+    """
+    notices = list_study_notices(settings) if with_terms else forecast_study(settings).notices
+    return [*list_setting_notices(settings), *(notice for notice in notices if notice.severity != "danger")]
+
+
+def _list_terms(settings: FederationSettings, total: TotalEpsilon | None = None) -> list[Notice]:
+    notices = list(kind_of(settings).describe().notices)
+    total = total or state_total_epsilon(settings)
+    if total is not None:
+        notices += _list_weaknesses(settings, total)
+    elif all(notice.code != "reconstruction" for notice in notices):
+        leak = EXACT_SUMS if settings.sends_exact_sums else "Updates and models can leak training data."
+        notices.insert(0, Notice("no-privacy", _NO_DP, leak))
+    if settings.secure_aggregation is not None and not settings.secure_aggregation.colluding:
+        notices.append(NO_COLLUSION)
+    return notices
+
+
+def list_setting_notices(settings: FederationSettings) -> list[Notice]:
+    """Return what the author of new settings should change in them."""
+    return [*warn_of_superseded(settings), *(Notice("unused-settings", text) for text in unused_settings(settings))]
+
+
+def _list_weaknesses(settings: FederationSettings, total: TotalEpsilon) -> Iterator[Notice]:
+    epsilon = round_epsilon(total.epsilon)
+    if epsilon > WEAK_EPSILON:
+        yield Notice("weak-epsilon", f"ε = {epsilon:g} is a weak guarantee.")
+    elif total.if_masks_fail is not None and round_epsilon(total.if_masks_fail) > WEAK_EPSILON:
+        yield _warn_of_fallback(settings, total.if_masks_fail)
+    if can_cost_both_totals(settings):
+        yield Notice(
+            "outdated-holdout",
+            f"An outdated hold-out rule raises the cost: the true bound is ε = {epsilon:g}.",
+            "The evaluation is charged on top of the training.",
+            'With table.holdout = "secret" the coordinator gets the same for less.',
+        )
+
+
+def _warn_of_fallback(settings: FederationSettings, unmasked: float) -> Notice:
+    """Return the warning of a large ε if secure aggregation fails. The privacy line beside it has the unit and δ."""
+    remedy = "A smaller privacy.epsilon lowers it"
+    if _can_tolerate_more_collusion(settings):
+        remedy = "A smaller privacy.epsilon or a larger secure_aggregation.colluding lowers it"
+    remedy += ", with more noise."
+    if settings.samples_rounds:
+        remedy += " So does a larger privacy.sampling_probability, with more computing."
+    return Notice(
+        "weak-fallback",
+        f"If secure aggregation fails, ε rises to {format_spent(unmasked)} for the same unit and δ, which is weak.",
+        remedy=remedy,
+    )
+
+
+def _can_tolerate_more_collusion(settings: FederationSettings) -> bool:
+    secure = settings.secure_aggregation
+    if secure is None:
+        return False
+    stricter = secure.model_copy(update={"colluding": secure.colluding + 1})
+    return not any(stricter.contradictions(len(settings.client), settings.round.quorum))

@@ -1,0 +1,62 @@
+"""Draws a `HeatMap` as inline SVG."""
+
+from markupsafe import Markup
+
+from fedbucket.learners.results.exhibits import HeatMap
+from fedbucket.learners.results.rounding import format_significant
+from fedbucket.reports.figures.svg import LETTER, Chart, canvas, gutter, tag, text
+from fedbucket.wording import brief
+
+_HEIGHT, _LOWEST_ROW, _HIGHEST_ROW = 160, 16, 40  # px
+_LONGEST_LABEL = 16  # characters
+_NARROWEST = 230  # px: the plot's width on a phone
+_LINE = 14  # px, between staggered labels
+
+
+def draw_heat_map(plot: HeatMap) -> Chart:
+    """Return the cells, with the first row at the bottom, and a key to their colours."""
+    row_height = min(max(_HEIGHT // len(plot.rows), _LOWEST_ROW), _HIGHEST_ROW)
+    height, width = row_height * len(plot.rows), 100 / len(plot.columns)
+    labels = [brief(row, _LONGEST_LABEL) for row in plot.rows]
+    left, parts, cells = gutter(labels), [], []
+    for place, (row, label, values) in enumerate(zip(plot.rows, labels, plot.values, strict=True)):
+        y = height - row_height * (place + 1)
+        parts.append(text(label, x=-8, y=y + row_height / 2 + 4, class_="tick end"))
+        for index, (column, value) in enumerate(zip(plot.columns, values, strict=True)):
+            cells.append((value, f"{row}, {column}: {_write(value)}"))
+            box = {"x": f"{index * width:.2f}%", "y": y, "width": f"{width:.2f}%", "height": row_height}
+            parts.append(_draw_cell(value / plot.limit, tag("title", cells[-1][1]), **box))
+    ticks, lines = _label_columns(plot, height + 16)
+    below = height + 20 + _LINE * lines
+    parts += [*ticks, text(plot.y_label, x=8 - left, y=-8, class_="name")]
+    parts += [text(plot.x_label, x="50%", y=below, class_="name middle"), *_draw_key(plot.limit, below + 10)]
+    description = f"Highest at {max(cells)[1]}. Lowest at {min(cells)[1]}."
+    return Chart(canvas(plot.title, description, below + 26, parts), left=left, right=28, top=24)
+
+
+def _draw_cell(share: float, *inside: Markup, **box: object) -> Markup:
+    colour = f"point series-{int(share > 0)}"
+    return tag("rect", *inside, class_=colour, fill_opacity=f"{min(abs(share), 1):.2f}", **box)
+
+
+def _label_columns(plot: HeatMap, top: int) -> tuple[list[Markup], int]:
+    """Return the labels, staggered over as many lines as keep them apart, and the number of those lines."""
+    labels = [brief(column, _LONGEST_LABEL) for column in plot.columns]
+    lines = 1 + int(max(map(len, labels)) * LETTER * len(labels) / _NARROWEST)
+    ticks = [
+        text(
+            label, x=f"{100 * (index + 0.5) / len(labels):.2f}%", y=top + _LINE * (index % lines), class_="tick middle"
+        )
+        for index, label in enumerate(labels)
+    ]
+    return ticks, lines
+
+
+def _draw_key(limit: float, y: int) -> list[Markup]:
+    steps = [_draw_cell(step / 4, x=f"{48 + 4 * step}%", y=y, width="4%", height=10) for step in range(-4, 5)]
+    low = text(_write(-limit), x="30%", y=y + 9, class_="tick end")
+    return [low, *steps, text(_write(limit), x="70%", y=y + 9, class_="tick")]
+
+
+def _write(value: float) -> str:
+    return ("+" if value > 0 else "") + format_significant(value, 2)

@@ -1,0 +1,1 @@
+"""A report as HTML, terminal text, notebook output or a Word document."""

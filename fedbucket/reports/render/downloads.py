@@ -1,0 +1,64 @@
+"""The files of a result: CSV tables, SVG figures and a Word document."""
+
+import base64
+import csv
+import io
+from collections.abc import Iterable, Iterator
+from importlib.util import find_spec
+from typing import NamedTuple
+from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
+
+from fedbucket.learners.results.stored_tables import DataTable
+from fedbucket.learners.results.study import StudyResult
+from fedbucket.protocol.visible import escape_formulas
+
+_WORD = "application/vnd.openxmlformats-officedocument.wordprocessingml.document"
+
+
+class Download(NamedTuple):
+    """A file that a page offers."""
+
+    label: str
+    file_name: str
+    media_type: str
+    content: bytes
+
+    @property
+    def address(self) -> str:
+        """The file as a data URL, so that a page needs no other file and no server."""
+        return f"data:{self.media_type};base64,{base64.b64encode(self.content).decode()}"
+
+
+def has_word() -> bool:
+    """Return whether the extra `docx` is installed."""
+    return find_spec("docx") is not None
+
+
+def format_csv(table: DataTable) -> str:
+    """Return a table as CSV, in which no text runs as a spreadsheet formula."""
+    content = io.StringIO()
+    csv.writer(content).writerows(map(escape_formulas, [table.columns, *table.rows]))
+    return content.getvalue()
+
+
+def list_downloads(result: StudyResult, name: str, title: str, data: Iterable[DataTable]) -> Iterator[Download]:
+    """Yield the Word document if it can be written, each unfolded figure, and the tables in `data` as one zip file.
+
+    Args:
+        name, title: the study's, for the names of the files and the heading of the document.
+    """
+    from fedbucket.reports.render.svg_files import list_files  # imports MarkupSafe, which CSV files do not need
+
+    if has_word():
+        from fedbucket.reports.render.word import write_document
+
+        yield Download("Tables, figures and methods (Word)", f"{name}.docx", _WORD, write_document(result, title))
+    for file_name, _, content in list_files(result, with_details=False):
+        stem = file_name.removesuffix(".svg").replace("-", " ").capitalize()
+        label = "Flow diagram" if stem == "Flow" else stem.replace("Roc ", "ROC ").replace("Auc ", "AUC ")
+        yield Download(f"{label} (SVG)", f"{name}-{file_name}", "image/svg+xml", content.encode())
+    archive = io.BytesIO()
+    with ZipFile(archive, "w") as files:
+        for table in data:
+            files.writestr(ZipInfo(f"{table.name}.csv"), format_csv(table), ZIP_DEFLATED)
+    yield Download("All numbers (CSV)", f"{name}-csv.zip", "application/zip", archive.getvalue())

@@ -1,0 +1,16 @@
+"""Render this folder's templates as self-contained HTML pages."""
+
+from typing import Any
+
+from jinja2 import Environment, PackageLoader, StrictUndefined
+
+from fedbucket.protocol.visible import visible
+
+_TEMPLATES = Environment(
+    loader=PackageLoader("fedbucket.reports.render"), autoescape=True, undefined=StrictUndefined, trim_blocks=True
+)
+
+
+def fill(template: str, /, **values: Any) -> str:
+    """Render a template. Invisible characters in users' text are made visible."""
+    return visible(_TEMPLATES.get_template(template).render(**values))

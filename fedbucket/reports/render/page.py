@@ -1,0 +1,82 @@
+"""The report of a run: one HTML file that holds everything it shows, and makes no network request."""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from markupsafe import Markup, escape
+
+from fedbucket import wording
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.results.comparison import metric_order
+from fedbucket.reports.content import ending, masked_rounds, round_findings
+from fedbucket.reports.content.facts import Run
+from fedbucket.reports.content.measurements import list_data
+from fedbucket.reports.content.privacy_section import describe_privacy
+from fedbucket.reports.content.reader import read_settings
+from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.content.round_table import LONG_LIST, format_round, list_facts
+from fedbucket.reports.figures.forest import Forest
+from fedbucket.reports.figures.plots import draw_figure
+from fedbucket.reports.figures.timeline import slowest, timeline_chart, typical
+from fedbucket.reports.render.downloads import has_word, list_downloads
+from fedbucket.reports.render.html import fill
+
+_UNBROKEN = re.compile(r"[εδ] = [^\s;,)]+|\([^()]{0,24}\d to [^()]{1,12}\)")
+
+
+def render(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]], pause: int | None = None) -> str:
+    """Return the page as HTML, from a run's parsed summary.json and the lines of its rounds.jsonl.
+
+    Args:
+        pause: seconds after which the page asks its server for news; None for a static page.
+    """
+    return fill("report.html", **describe_page(Recorded(summary, rounds, {}), pause))
+
+
+def describe_page(recorded: Recorded, pause: int | None = None) -> dict[str, Any]:
+    """Return the values of the template report.html. `pause` is as for `render`."""
+    run, result = recorded.run, recorded.result
+    downloads = []
+    if run.finished and result.answer:
+        downloads = list(list_downloads(result, run.name, recorded.title, list_data(recorded)))
+    return {
+        "pause": pause,
+        "run": run,
+        "result": result,
+        "title": recorded.title,
+        "downloads": downloads,
+        "has_word": has_word(),
+        "words": wording,
+        "ending": ending,
+        "draw_figure": draw_figure,
+        "Forest": Forest,
+        "keep_whole": keep_whole,
+        **_describe_protocol(run, recorded.summary),
+    }
+
+
+def keep_whole(text: str) -> Markup:
+    """Return escaped text in which no line breaks within an interval, ε = 4 or δ = 1e-5."""
+    return Markup(_UNBROKEN.sub(r'<span class="whole">\g<0></span>', str(escape(text))))
+
+
+def _describe_protocol(run: Run, summary: Mapping[str, Any]) -> dict[str, Any]:
+    settings = read_settings(summary)
+    kind = None if settings is None else kind_of(settings)
+    metrics = metric_order({name for each in run.rounds for name in run.measured(each)})
+    median_round = typical(run.rounds)
+    return {
+        "privacy": describe_privacy(run),
+        "findings": round_findings,
+        "masks": masked_rounds,
+        "masked": masked_rounds.masked_rounds(run),
+        "timeline": timeline_chart(median_round, run.clients) if median_round else None,
+        "slowest": slowest(median_round) if median_round else "",
+        "metric_names": metrics,
+        "lines": [format_round(each, run, metrics) for each in run.rounds],
+        "facts": list_facts(summary),
+        "long_list": LONG_LIST,
+        "schedule": kind.describe_rounds() if kind else None,
+        "predicts_tables": bool(settings and settings.uses_sums and kind and kind.can_predict),
+    }

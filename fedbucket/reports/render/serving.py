@@ -1,0 +1,56 @@
+"""Serve the live report of a running federation on the loopback interface."""
+
+from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from fedbucket.loopback import LoopbackServer, is_loopback_host
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.render.html import fill
+from fedbucket.reports.render.page import render
+
+
+def render_recorded(found: Recorded) -> str:
+    """Return the static report of a run as it stands."""
+    return render(found.summary, found.rounds)
+
+
+def page_server(look: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer:
+    """Return a server on a free port of the loopback interface, for `serve_forever`.
+
+    Args:
+        look: returns what the run has recorded by now.
+        pause: seconds after which the page asks again, until the run has finished.
+    """
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            if not is_loopback_host(self.headers.get("Host", "")):
+                self.send_error(403)  # DNS rebinding would let another site read the run
+            elif self.path == "/live.js":
+                self._answer(200, "javascript", fill("live.js"))
+            elif self.path != "/":
+                self.send_error(404)
+            else:
+                self._page()
+
+        def _page(self) -> None:
+            try:
+                found = look()
+                self._answer(200, "html", render(found.summary, found.rounds, None if found.finished else pause))
+            except FedbucketError as error:  # the bucket may answer the next time
+                self._answer(503, "plain", str(error), Refresh=str(pause))
+
+        def _answer(self, status: int, kind: str, text: str, **headers: str) -> None:
+            body = text.encode()
+            self.send_response(status)
+            headers |= {"Content-Type": f"text/{kind}; charset=utf-8", "Content-Length": str(len(body))}
+            for name, value in headers.items():
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(body)
+
+        def log_message(self, *_: object) -> None:
+            """Log no requests."""
+
+    return LoopbackServer(0, Handler)

@@ -1,0 +1,142 @@
+"""A result's figures as SVG files.
+
+A page's charts rely on its style sheet and on percentages. A file has absolute positions and presentation attributes
+instead, which drawing programs and word processors read alike.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from textwrap import wrap
+from xml.etree.ElementTree import Element, SubElement, fromstring, tostring
+
+from markupsafe import Markup
+
+from fedbucket.learners.results.exhibits import Exhibit, Figure
+from fedbucket.learners.results.flow import Flow
+from fedbucket.learners.results.study import StudyResult
+from fedbucket.reports.figures.forest import Forest
+from fedbucket.reports.figures.plots import draw_figure
+from fedbucket.reports.figures.svg import Chart, canvas, tag, text
+from fedbucket.reports.render.text import plain_text
+
+_MARGIN, _LINE = 16, 18  # px
+_REASON_LENGTH = 60  # characters in a line of the flow diagram
+_INK, _SOFT = "#1b1f24", "#565d66"
+_SERIES = ("#0b57a4", "#ab4a0a", "#1b7340", "#7b3fa0", "#4a5058", "#a02c5a")
+_DASHES = ("none", "7 4", "2 4", "11 4 2 4", "4 4", "14 5")
+# The attributes of each class of report.css. COLOUR and DASHES stand for those of the enclosing series.
+_STYLES = {
+    "grid": "stroke:#e2dfd8",
+    "zero": f"stroke:{_SOFT}",
+    "tick": f"fill:{_SOFT}",
+    "key": "fill:COLOUR",
+    "arrow": "fill:COLOUR",
+    "strong": "font-weight:bold",
+    "end": "text-anchor:end",
+    "middle": "text-anchor:middle",
+    "path": "fill:none;stroke:COLOUR;stroke-width:2.25;stroke-dasharray:DASHES",
+    "curve": "stroke:COLOUR;stroke-width:2.25;stroke-linecap:round",
+    "bar": "stroke:COLOUR;stroke-width:2",
+    "band": "fill:COLOUR;opacity:0.16",
+    "point": "fill:COLOUR",
+    "dot": "fill:COLOUR",
+    "hollow": "fill:white;stroke:COLOUR;stroke-width:1.5",
+    "void": "fill:#d8d3c8;opacity:0.5",
+    "box": f"fill:none;stroke:{_INK}",
+}
+_BASELINE_LINES = {
+    "pooled": f"stroke:{_SERIES[4]};stroke-width:1.75;stroke-dasharray:7 4",
+    "alone": f"stroke:{_SERIES[1]};stroke-width:1.75;stroke-dasharray:2 3",
+    "constant": f"stroke:{_SOFT}",
+}
+
+
+def list_files(result: StudyResult, with_details: bool = True) -> Iterator[tuple[str, str, str]]:
+    """Yield the name, the caption and the content of each figure's file, and last those of the flow diagram."""
+    for exhibit in (*result.exhibits, *result.details) if with_details else result.exhibits:
+        if (content := draw_exhibit(exhibit)) is not None:
+            yield f"{exhibit.name}.svg", exhibit.caption, content
+    if result.flow is not None:
+        yield "flow.svg", result.flow.title, _compose(result.flow.title, [("", _draw_flow(result.flow))], 600)
+
+
+def draw_exhibit(exhibit: Exhibit) -> str | None:
+    """Return a figure or a forest plot as the text of an SVG file; None for a plain table."""
+    if isinstance(exhibit, Figure):
+        return _compose(exhibit.caption, draw_figure(exhibit), 520 if len(exhibit.plots) == 1 else 300)
+    return _compose(exhibit.caption, [("", Forest(exhibit).draw_whole())], 300) if exhibit.is_forest else None
+
+
+def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int) -> str:
+    """Return the charts in up to two columns, each below its title if there are several."""
+    root = Element("svg", {"xmlns": "http://www.w3.org/2000/svg", "role": "img", "fill": _INK, "font-size": "12"})
+    root.set("font-family", "Helvetica, Arial, sans-serif")
+    SubElement(root, "title").text = plain_text(caption)
+    SubElement(root, "rect", width="100%", height="100%", fill="white")
+    left = max(chart.left for _, chart in charts)
+    column_width = left + plot_width + max(chart.right for _, chart in charts) + _MARGIN
+    top = _MARGIN
+    for start in range(0, len(charts), 2):
+        row = charts[start : start + 2]
+        titles = [wrap(plain_text(title), column_width // 7) if len(charts) > 1 else [] for title, _ in row]
+        origin = top + _LINE * max(map(len, titles)) + max(chart.top for _, chart in row)
+        heights = []
+        for column, (lines, (_, chart)) in enumerate(zip(titles, row, strict=True)):
+            x = _MARGIN + column * column_width
+            for number, line in enumerate(lines):
+                SubElement(
+                    root, "text", {"x": str(x), "y": str(top + 12 + _LINE * number), "font-weight": "bold"}
+                ).text = line
+            drawing = fromstring(plain_text(str(chart.svg)))
+            heights.append(int(drawing.attrib["height"]))
+            group = SubElement(root, "g", transform=f"translate({x + left} {origin})")
+            group.extend(_resolve(child, plot_width, 0) for child in drawing if child.tag != "title")
+        top = origin + max(heights) + _MARGIN
+    width = _MARGIN + column_width * min(len(charts), 2)
+    root.attrib |= {"width": str(width), "height": str(top), "viewBox": f"0 0 {width} {top}"}
+    return f'<?xml version="1.0" encoding="UTF-8"?>\n{tostring(root, encoding="unicode")}\n'
+
+
+def _resolve(element: Element, width: int, series: int) -> Element:
+    """Return an element with pixels for its percentages, and attributes for its classes."""
+    classes = element.attrib.pop("class", "").split()
+    series = next((int(name[-1]) for name in classes if re.fullmatch(r"series-\d", name)), series)
+    if "viewBox" in element.attrib:  # it stretches its shapes' points from 100 units to the plot's width
+        element.tag, element.attrib = "g", {}
+        for shape in element:
+            corners = (corner.split(",") for corner in shape.attrib["points"].split())
+            shape.set("points", " ".join(f"{float(x) * width / 100:.1f},{y}" for x, y in corners))
+    elif element.tag == "svg":
+        element.set("width", str(width))
+    for name in ("x", "x1", "x2", "cx", "width"):
+        if element.get(name, "").endswith("%"):
+            element.set(name, f"{float(element.attrib[name][:-1]) * width / 100:.1f}")
+    styles = _STYLES | _BASELINE_LINES if element.tag == "line" else _STYLES
+    for style in (styles[name] for name in classes if name in styles):
+        style = style.replace("COLOUR", _SERIES[series]).replace("DASHES", _DASHES[series])
+        element.attrib |= dict(declaration.split(":") for declaration in style.split(";"))
+    for child in element:
+        _resolve(child, width, series)
+    return element
+
+
+def _draw_flow(flow: Flow) -> Chart:
+    parts: list[Markup] = []
+    y = 0
+    for number, stage in enumerate(flow.stages, start=1):
+        parts.append(tag("rect", x=0, y=y, width=260, height=48, class_="box"))
+        parts += [text(stage.label, x=12, y=y + 20), text(stage.count, x=12, y=y + 38, class_="strong")]
+        y += 48
+        if number == len(flow.stages):
+            break
+        reasons = [line for reason, count in stage.leaving for line in wrap(f"{reason}: {count}", _REASON_LENGTH)]
+        gap = _LINE * len(reasons) + 44
+        parts.append(tag("line", x1=60, x2=60, y1=y, y2=y + gap, class_="box"))
+        parts.append(tag("polygon", points=f"55,{y + gap - 8} 65,{y + gap - 8} 60,{y + gap}"))
+        if stage.leaving:
+            parts.append(tag("line", x1=60, x2=180, y1=y + gap / 2, y2=y + gap / 2, class_="box"))
+            parts.append(tag("rect", x=180, y=y + 16, width=400, height=gap - 32, class_="box"))
+        for line, reason in enumerate(reasons):
+            parts.append(text(reason, x=192, y=y + 35 + _LINE * line))
+        y += gap
+    return Chart(canvas(flow.title, "A flow diagram with its counts.", y, parts), left=0, right=0)

@@ -1,0 +1,90 @@
+"""The buckets of a local run. Only that run's processes write to them, and writes are not synced to disk."""
+
+import os
+import sys
+from itertools import dropwhile
+from pathlib import Path
+from typing import BinaryIO, cast
+
+from fedbucket.protocol import keys, strict_json
+from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.stores import ANY_SIZE, ObjectInfo
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.weights.file import open_weights
+
+_FICLONE = 0x40049409  # from <linux/fs.h>; `fcntl` defines it from Python 3.12 on
+
+
+class RunBucket(FileStore):
+    """A folder store whose object versions are trusted, because nobody else writes to it.
+
+    Objects survive a killed process. Only a power failure can truncate the newest ones, and `recover` removes those.
+    """
+
+    _is_forgeable = False
+
+    def recover(self, booted: float) -> None:
+        """Remove the first truncated object and all later ones, so that the run resumes from before it.
+
+        Args:
+            booted: the machine's boot time, in seconds since 1970. Newer objects cannot have been truncated.
+        """
+        objects = sorted(self.list(""), key=lambda info: info.created)
+        if objects and objects[-1].created < booted:
+            for info in dropwhile(self._is_intact, objects):
+                self.remove(info.key)
+
+    def _is_intact(self, info: ObjectInfo) -> bool:
+        if keys.parse(info.key) is None:
+            return True  # not an object of the run
+        try:
+            if info.key.endswith(".json"):
+                strict_json.loads(self.read(info.key, limit=ANY_SIZE))
+            else:
+                open_weights(self, info.key)
+        except (ValueError, InvalidTensorFile):
+            return False
+        return True
+
+    def _sync(self, descriptor: int) -> None:
+        """Skip the sync: the operating system decides when to write to disk."""
+
+
+class ParentBucket(RunBucket):
+    """The parent's folder. Where the file system allows it, an update shares its blocks with the client's release.
+
+    This uses a reflink (XFS, Btrfs) rather than a hard link, so that writing to one file leaves the other unchanged.
+
+    Args:
+        private: the folder with the private state of each client.
+    """
+
+    def __init__(self, root: Path, private: Path) -> None:
+        super().__init__(root)
+        self._private = private
+
+    def create(self, key: str, data: bytes) -> str:
+        answer = keys.parse(key) if sys.platform == "linux" else None
+        if not isinstance(answer, keys.Answer):
+            return super().create(key, data)
+        release = self._private / answer.client / str(keys.Release(answer.federation, answer.round, answer.withdrawn))
+        with self.writer(key, len(data)) as out:
+            if not _try_reflink(release, cast(BinaryIO, out), data):
+                out.write(data)
+        return self.stat(key).version
+
+
+def _try_reflink(source: Path, out: BinaryIO, data: bytes) -> bool:
+    """Clone `source` into the new file `out`; return whether `out` now holds `data`. Otherwise it is left empty."""
+    from fcntl import ioctl  # imported lazily, so that on Windows the command can start and report that it cannot run
+
+    try:
+        with source.open("rb") as file:
+            ioctl(out, _FICLONE, file.fileno())
+        is_same = Path(out.name).read_bytes() == data
+    except OSError:  # most file systems have no reflinks
+        is_same = False
+    if not is_same and out.seek(0, os.SEEK_END):  # not for an empty file: ext4 would then flush it when it is closed
+        out.truncate(0)
+    out.seek(0, os.SEEK_END)
+    return is_same

@@ -1,0 +1,122 @@
+"""Find a client's federations and studies from its client.toml, and the bucket from which to read each one."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from fedbucket.client.private_state import open_state
+from fedbucket.client.table_choice import select_table
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import list_studies
+from fedbucket.protocol.errors import ConsentRefused, NotFound, SettingsError, UpgradeNeeded
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import ClientSettings, Membership, read_client
+from fedbucket.protocol.settings.reading import read_toml
+from fedbucket.protocol.stores import PrunableStore, Store, exists, open_store
+
+
+def is_client_file(place: str) -> bool:
+    """Return whether `place` is the path of a client.toml."""
+    return "://" not in place and place.endswith(".toml") and Path(place).is_file() and "id" in read_toml(Path(place))
+
+
+def open_studies(client: ClientSettings, membership: Membership) -> PrunableStore:
+    """Return where a person reads a consortium's studies: the parent bucket or, if relayed, the function's copies."""
+    if not membership.relayed:
+        return open_store(membership.parent, client.identity)
+    if client.state is None:
+        raise SettingsError(client.id, ["state: is missing: a relayed member reads its studies there"])
+    return open_state(client.state, client.identity)
+
+
+def list_own_studies(client: ClientSettings, with_newer: bool = False) -> list[str]:
+    """Return the studies that have the client on their roster, of all its consortiums.
+
+    Args:
+        with_newer: whether to include those that need a later version, whose settings cannot be read.
+    """
+    stores = [(open_studies(client, membership), membership.name) for membership in client.consortium]
+    return [
+        name
+        for store, consortium in stores
+        for name in list_studies(store, consortium)
+        if _is_on_roster(store, name, client.id, with_newer)
+    ]
+
+
+def _is_on_roster(store: Store, study: str, client: str, with_newer: bool) -> bool:
+    try:
+        return read_settings(store, study).entry(client) is not None
+    except UpgradeNeeded as error:
+        return with_newer and error.concerns(client)
+
+
+def select_federation(names: Sequence[str], wanted: str | None, source: str, how: str = "with --study") -> str:
+    """Return the one name that matches `wanted`, which may be a study's short name; raises SettingsError.
+
+    Args:
+        how: how the user selects one, for the error message.
+    """
+    exact = [name for name in names if name == wanted]
+    matches = exact or [name for name in names if wanted in (None, name.partition(".")[2])]
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        raise SettingsError(source, [f"name one federation {how}; it has {', '.join(matches)}"])
+    raise SettingsError(
+        source, [f"expected {wanted or 'a federation or a study'}; it has {', '.join(names) or 'none'}"]
+    )
+
+
+def find_federation(client: ClientSettings, wanted: str | None, source: str) -> str:
+    """Return the full name of an agreed federation or of a study; `wanted` may be None if there is only one."""
+    if wanted and client.agreement_on(wanted):
+        return wanted
+    names = [agreement.federation for agreement in client.agreement] + list_own_studies(client, with_newer=bool(wanted))
+    return select_federation(names, wanted, source)
+
+
+def open_federation(client: ClientSettings, name: str, source: str) -> PrunableStore:
+    """Return the bucket of a federation that `find_federation` named.
+
+    Raises:
+        ConsentRefused: the published settings are not those that the client pinned, or was first shown.
+    """
+    if (membership := client.membership_of(keys.consortium_of(name))) is not None:
+        store = open_studies(client, membership)
+        pinned = None if membership.relayed else _copied_digest(client, name)
+    elif (agreement := client.agreement_on(name)) is not None and agreement.parent is not None:
+        store, pinned = open_store(agreement.parent, client.identity), agreement.settings_sha256
+    else:
+        raise SettingsError(source, [f"agreement on {name}: has no `parent`; for a local run, name the run: {name}"])
+    if not exists(store, str(keys.Settings(name))):
+        raise NotFound(f"{name} has not started in {store.url}")
+    if pinned not in {None, read_settings(store, name).sha256}:
+        how = "was first shown" if membership else "pins in settings_sha256"
+        raise ConsentRefused(f"{name} in {store.url} does not have the settings that {source} {how}")
+    return store
+
+
+def read_client_for(path: Path, federation: str | None) -> ClientSettings:
+    """Return a client's settings with the table that answers a study; with the default one for anything else."""
+    client = read_client(path)
+    if federation is None or not client.tables or client.state is None:
+        return client
+    state = open_state(client.state, client.identity)
+    if not exists(state, str(keys.Settings(federation))):
+        return client
+    return select_table(client, read_settings(state, federation))
+
+
+def client_bucket(path: str, federation: str | None) -> tuple[PrunableStore, str]:
+    """Return the bucket and the full name of a federation of the client.toml at `path`."""
+    client = read_client(Path(path))
+    name = find_federation(client, federation, path)
+    return open_federation(client, name, path), name
+
+
+def _copied_digest(client: ClientSettings, study: str) -> str | None:
+    """Return the digest of the study's settings as copied to the client's private state; None without a copy."""
+    if not client.state:
+        return None
+    state = open_state(client.state, client.identity)
+    return read_settings(state, study).sha256 if exists(state, str(keys.Settings(study))) else None

@@ -1,0 +1,28 @@
+"""The scratch folders into which a local run downloads tables. All its processes share them."""
+
+from collections import defaultdict
+from pathlib import Path
+
+from fedbucket.client.data import choose_download_scratch
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.settings import ClientSettings
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.tables.blocks.scratch import Lease, delete_abandoned, scratch_root
+
+_leases: defaultdict[Path, dict[Path, Lease]] = defaultdict(dict)  # of this process, by run and scratch root
+
+
+def lease_downloads(run: RunFolder, client: ClientSettings | None = None) -> Path:
+    """Return the folder for a client's table or, without one, for the test set. It lasts until `release_downloads`."""
+    root = scratch_root(choose_download_scratch(client) if client else None)
+    leases = _leases[run.path]
+    if root not in leases:
+        leases[root] = Lease(root, f"run-{sha256(bytes(run.path))}")
+    return leases[root].path / "files"
+
+
+def release_downloads(run: RunFolder) -> None:
+    """Delete a run's downloads, once its workers have ended."""
+    for lease in _leases.pop(run.path, {}).values():
+        lease.release()
+    delete_abandoned(scratch_root())  # what only the workers had leased

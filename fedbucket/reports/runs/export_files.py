@@ -1,0 +1,121 @@
+"""The rules of `fedbucket export`: what each format needs of a run, and which files it writes."""
+
+from pathlib import Path
+
+from fedbucket.files import private_scratch, replacing
+from fedbucket.learners.personalization import NOT_COVERED
+from fedbucket.learners.prediction.table_model import TableModel
+from fedbucket.protocol.errors import RequestError, RunStopped
+from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.model_file import PERSONALIZED
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.content.ending import explain_no_answer, never_started
+from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.runs import export
+from fedbucket.reports.runs.lookup import model_file, parent_bucket, recorded, run_path
+from fedbucket.reports.runs.table_models import find_table_model
+
+
+def export_publication(found: Recorded, form: str, out: Path) -> list[Path]:
+    """Write a run's result as "docx" or "svg", and return the files; raises RunStopped if it has none."""
+    if found.result.answer is None:
+        reason = found.run.warning or explain_no_answer(found.run)
+        raise RunStopped(f"{found.run.name} has no result to export. {reason} See `fedbucket status`.")
+    paths = [export.to_docx(found, out)] if form == "docx" else export.to_svg(found, out)
+    if not paths:
+        raise RunStopped(f"{found.run.name} has no figure: `--to docx` writes its methods")
+    return paths
+
+
+def export_by_suffix(found: Recorded, run: str, federation: str | None, out: Path) -> None:
+    """Write the file that `Run.export` describes."""
+    if out.suffix == ".docx":
+        export_publication(found, "docx", out)
+    elif not out.suffix:
+        out.mkdir(parents=True, exist_ok=True)
+        export.to_csv(found, out)
+        export.to_svg(found, out)
+    else:
+        content = _format_file(found, run, federation, out.suffix)
+        out.parent.mkdir(parents=True, exist_ok=True)
+        with replacing(out) as draft:
+            draft.write_bytes(content)
+
+
+def _format_file(found: Recorded, run: str, federation: str | None, suffix: str) -> bytes:
+    if suffix == ".safetensors":
+        return model_file(run, federation)
+    if suffix == ".html":
+        from fedbucket.reports.render.page import render  # imports Jinja
+
+        return render(found.summary, found.rounds).encode()
+    if suffix == ".onnx":
+        from fedbucket.learners.prediction.onnx_export import to_onnx  # imports onnx
+
+        model = find_table_model(run, federation)
+        model.require_fitted(found.run.name)
+        return to_onnx(model, None)
+    raise RequestError("path", f"expected .docx, .html, .safetensors, .onnx, or a folder for CSV and SVG, got {suffix}")
+
+
+def find_recorded_task(run: str, federation: str | None) -> Path | None:
+    """Return the task module of a local run; None if it has recorded none."""
+    task = str(recorded(run, federation).summary.get("task"))
+    return run_path(run) / task if task.endswith((".py", "/")) else None
+
+
+def export_adapter(weights: bytes, task_path: Path, folder: Path) -> list[str]:
+    """Write the PEFT adapter in a model file, and return what its user must know."""
+    from fedbucket.learners.neural.peft.peft_base import BASE_FOLDER, names_own_base  # these import torch
+    from fedbucket.learners.neural.peft.peft_export import save_adapter
+    from fedbucket.learners.neural.peft.peft_models import OTHER_WEIGHTS
+    from fedbucket.learners.neural.task import load_task
+    from fedbucket.learners.neural.weights import load_into
+
+    task, header = load_task(task_path), layout.layout_of(weights)
+    module = task.model(0)
+    load_into(module, weights)
+    owner = header.metadata.get(PERSONALIZED)
+    remarks = [] if owner is None else [f"privacy: {NOT_COVERED}"]
+    others = save_adapter(task, module, folder, owner, exchanged=header.tensors)
+    if others:
+        remarks.append(f"{len(others)} trained tensors are no part of the adapter: they are in {OTHER_WEIGHTS}")
+    if names_own_base(folder):
+        remarks.append(f"no published model equals the task's base: load the adapter on {folder / BASE_FOLDER}")
+    return remarks
+
+
+def awaits_model(run: str, federation: str | None) -> bool:
+    """Return whether a consortium's study in a bucket has not opened yet."""
+    store, name = parent_bucket(run, federation)
+    return consortium_of(name) is not None and newest_model(store, name) is None
+
+
+def write_model(model: TableModel, content: bytes, out: Path, suffix: str) -> Path:
+    """Write a model to the file `out`, or into that folder, and return its path."""
+    path = out if out.suffix == suffix else out / f"model{suffix}"
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with replacing(path, is_private=model.privacy == NOT_COVERED) as draft:
+        draft.write_bytes(content)
+    return path
+
+
+def export_metrics(found: Recorded, model: bytes, form: str, out: str | None) -> str:
+    """Write a run's settings, metrics and model for a tracker, and return where they are.
+
+    A study that ended before its first round has only initial weights, which are left out.
+    """
+    has_model = not never_started(found.run)
+    if form == "mlflow":
+        with private_scratch() as files:
+            if has_model:
+                (files / "model.safetensors").write_bytes(model)
+            export.write_data(found.result.data, files)
+            return export.to_mlflow(found, files, out)
+    folder = Path(str(out))
+    folder.mkdir(parents=True, exist_ok=True)
+    export.FORMATS[form](found, folder)
+    if has_model:
+        (folder / "model.safetensors").write_bytes(model)
+    return str(folder)

@@ -1,0 +1,249 @@
+"""The layout of a federation's folder (its settings) and of a run's folder (its buckets and results).
+
+demo/federation.toml          what the parties agree on
+demo/clients/client-01.toml   one organisation's own settings; one file per client
+demo/task.py                  model and data, named by the clients' agreements
+demo/local.toml               optional: settings of local runs, such as a test set that no client holds
+
+runs/demo/buckets/parent/     the parent bucket, as plain files
+runs/demo/buckets/inbox-client-01/    a client's bucket for tickets
+runs/demo/private/client-01/  a client's private state
+runs/demo/{summary.json,rounds.jsonl,comparison.json,model.safetensors,report.html}
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar
+
+from fedbucket.client import consent
+from fedbucket.client.holdout_key import public_holdout_key
+from fedbucket.client.private_state import PrivateFolder, open_state
+from fedbucket.learners.built_in import task_file
+from fedbucket.learners.kind import ModelKind
+from fedbucket.learners.kinds import kind_of
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.errors import ConsentRefused, SettingsError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import (
+    ClientSettings,
+    Count,
+    FederationSettings,
+    FileFormat,
+    TrainSettings,
+    read_client,
+    read_settings_file,
+)
+from fedbucket.protocol.settings.reading import read_changed_federation
+from fedbucket.protocol.stores import PrunableStore, Store
+from fedbucket.reports.runs.bucket import ParentBucket, RunBucket
+
+_CLIENTS = "clients"
+
+
+class LocalSettings(Document):
+    """`local.toml`: the settings that apply only to local runs.
+
+    Attributes:
+        test: a common test set that no client holds. It is passed to the task's data(source, "test").
+        split: a description of how the examples were partitioned, for the report.
+        baselines: also train a local-only model per client and a pooled model, to convergence and without noise.
+        keep_bytes: the disk space for a run's updates. Beyond it, those of the earliest rounds are removed.
+        baseline_train: the baselines' training settings; None uses the federation's.
+        file: the format of `test`, as in a client.toml.
+        rows_without_site, sites_per_person: what `new` found when it divided a table. Results warn of them.
+    """
+
+    test: str | None = None
+    split: str | None = None
+    baselines: bool = True
+    keep_bytes: Count = 2_000_000_000
+    baseline_train: TrainSettings | None = None
+    file: FileFormat | None = None
+    rows_without_site: Count | None = None
+    sites_per_person: Count = 1
+
+
+@dataclass(frozen=True)
+class FederationFolder:
+    """The settings in a federation's folder. `notices` say what gave way to changes of them."""
+
+    path: Path
+    settings: FederationSettings
+    clients: dict[str, ClientSettings]
+    local: LocalSettings
+    notices: tuple[Notice, ...] = ()
+
+    @property
+    def client_folder(self) -> Path:
+        """The folder of the clients' settings. The paths in them are relative to it."""
+        return self.path / _CLIENTS
+
+    def task_path(self, client: str) -> Path:
+        """Return the file of the task that `client` has agreed to."""
+        return task_file(self.client_folder, consent.agreed(self.clients[client], self.settings.name).task)
+
+    @property
+    def kind(self) -> ModelKind:
+        """The kind of model, by the task of the first client, which makes global model 0."""
+        return kind_of(self.settings, self.task_path(self.settings.roster[0]))
+
+
+@dataclass(frozen=True)
+class RunFolder:
+    """The paths and stores of a run.
+
+    Attributes:
+        home: the folder of another run, whose private state and privacy ledgers this one shares; None for its own.
+        named_state: the clients whose own `state`, with their real ledger, the run uses instead.
+        is_lasting: whether its buckets persist after the run.
+    """
+
+    path: Path
+    home: Path | None = None
+    named_state: tuple[ClientSettings, ...] = ()
+    is_lasting: ClassVar[bool] = True
+
+    @property
+    def summary(self) -> Path:
+        return self.path / "summary.json"
+
+    @property
+    def rounds(self) -> Path:
+        return self.path / "rounds.jsonl"
+
+    @property
+    def model(self) -> Path:
+        return self.path / "model.safetensors"
+
+    @property
+    def best_model(self) -> Path:
+        """With early stopping, the model with the best shared metric, if a later one was worse."""
+        return self.path / "best.safetensors"
+
+    @property
+    def report(self) -> Path:
+        return self.path / "report.html"
+
+    @property
+    def comparison(self) -> Path:
+        return self.path / "comparison.json"
+
+    @property
+    def results(self) -> tuple[Path, ...]:
+        """The files that a run writes, or overwrites, when it ends."""
+        return self.summary, self.model, self.best_model, self.report, self.comparison
+
+    @property
+    def accounting(self) -> Path:
+        """The cache of ε values that the run's processes share: the accountant takes a second per query.
+
+        It is private, because anyone who can write to it could make the ledgers charge nothing for a round.
+        """
+        return self.private / "accounting.txt"
+
+    @property
+    def data(self) -> Path:
+        """The folder in which runs up to 0.4.0 kept their downloads. Newer runs use the scratch folder."""
+        return self.path / "data"
+
+    @property
+    def parent(self) -> PrunableStore:
+        return ParentBucket(self.path / "buckets" / "parent", self.private)
+
+    def inbox(self, client: str) -> Store:
+        """The bucket for the tickets of `client`."""
+        # "parent" is a legal client id: the prefix keeps its bucket apart.
+        return RunBucket(self.path / "buckets" / f"inbox-{client}")
+
+    def check_capacity(self, size: int) -> None:
+        """Check that the buckets can hold `size` bytes. On disk this does nothing: a full disk loses no data."""
+
+    @property
+    def private(self) -> Path:
+        """The folder with the private state of all clients."""
+        return (self.home or self.path) / "private"
+
+    def trial_holdout_key(self, client: str, settings: FederationSettings) -> bytes | None:
+        """Return the hold-out key of a run on scratch ledgers; None if the client's real ledger decides."""
+        return None if self.named_state else public_holdout_key(client, settings.train.seed)
+
+    def state(self, client: str) -> PrunableStore:
+        """The private state of `client`."""
+        for settings in self.named_state:
+            if settings.id == client and settings.state is not None:
+                return open_state(settings.state, settings.identity)
+        return PrivateFolder(self.private / client)
+
+
+def read_folder(federation: Path, changes: Mapping[str, Any] | None = None) -> FederationFolder:
+    """Return the federation whose federation.toml is at `federation`.
+
+    Args:
+        changes: settings that override the file's, by dotted path.
+
+    Raises:
+        SettingsError: a file is invalid, or a client on the roster does not have exactly one file. Lists every mistake.
+        ConsentRefused: clients on the roster do not agree. Lists all of them.
+    """
+    settings, notices = read_changed_federation(federation, changes or {})
+    folder = federation.resolve().parent
+    files = _read_clients(folder / _CLIENTS, settings.roster)
+    roster = set(settings.roster)
+    clients = {client.id: _pin_settings(client, settings) for client in files.values() if client.id in roster}
+    _require_consent(folder / _CLIENTS, settings, clients)
+    local = folder / "local.toml"
+    return FederationFolder(
+        folder,
+        settings,
+        clients,
+        read_settings_file(LocalSettings, local) if local.exists() else LocalSettings(),
+        notices,
+    )
+
+
+def find_client_files(federation: Path, settings: FederationSettings) -> dict[str, Path]:
+    """Return the file of each client on the roster of a federation.toml, by id; raises SettingsError."""
+    files = _read_clients(federation.resolve().parent / _CLIENTS, settings.roster)
+    paths = {client.id: path for path, client in files.items()}
+    return {client: paths[client] for client in settings.roster}
+
+
+def _read_clients(folder: Path, roster: Sequence[str]) -> dict[Path, ClientSettings]:
+    """Return all clients' settings in a folder; raises SettingsError unless each on the roster has exactly one."""
+    files = {path: read_client(path) for path in sorted(folder.glob("*.toml"))}
+    names_by_id: dict[str, list[str]] = {}
+    for path, settings in files.items():
+        names_by_id.setdefault(settings.id, []).append(path.name)
+    mistakes = []
+    for client in roster:
+        names = names_by_id.get(client, [])
+        if not names:
+            mistakes.append(f'{client}: on the roster; expected a file {client}.toml with id = "{client}"')
+        elif len(names) > 1:
+            mistakes.append(f'{client}: expected one file with id = "{client}", got {" and ".join(names)}')
+    if mistakes:
+        raise SettingsError(str(folder), mistakes)
+    return files
+
+
+def _require_consent(folder: Path, settings: FederationSettings, clients: Mapping[str, ClientSettings]) -> None:
+    """Raise ConsentRefused before a run starts. A later refusal would leave an initial model that cannot be changed."""
+    refusals = []
+    for client in settings.roster:
+        try:
+            consent.check(clients[client], settings.name, settings)
+        except ConsentRefused as error:
+            refusals.append(str(error))
+    if refusals:
+        raise ConsentRefused("\n".join([*refusals, f"each client's agreement is in its file in {folder}"]))
+
+
+def _pin_settings(client: ClientSettings, settings: FederationSettings) -> ClientSettings:
+    """Pin the current settings in an agreement that pins none: in a local run, one person writes both files."""
+    agreements = []
+    for agreement in client.agreement:
+        if agreement.federation == settings.name and not agreement.settings_sha256:
+            agreement = agreement.model_copy(update={"settings_sha256": settings.sha256})
+        agreements.append(agreement)
+    return client.model_copy(update={"agreement": tuple(agreements)})

@@ -1,0 +1,110 @@
+"""`rounds.jsonl`: a log of each round's results and timings. The buckets remain the source of truth."""
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from fedbucket.aggregator.next_model import read_summary
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import NotFound, RunStopped
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.records import Metrics, Summary
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.reports.content.lines import Span, moved, round_line
+from fedbucket.reports.content.masks import unmasking
+
+
+@dataclass
+class Journal:
+    """Writes exactly one line per round, in order.
+
+    Attributes:
+        began: this process's start time, in seconds since 1970. Spans are measured from it.
+        offset: the seconds that earlier, interrupted processes took.
+    """
+
+    path: Path
+    store: Store
+    settings: FederationSettings
+    began: float
+    offset: float = 0.0
+    _spans: dict[int, list[Span]] = field(default_factory=dict)
+    _pending: dict[int, Metrics] = field(default_factory=dict)
+    _next: int = 0
+
+    def __post_init__(self) -> None:
+        completed = newest_model(self.store, self.settings.name) or 0
+        lines = read_rounds(self.path)[:completed]  # after a power failure, the log may be ahead of the bucket
+        self.path.write_text("".join(json.dumps(line) + "\n" for line in lines))  # drops a truncated last line
+        self._next = len(lines)
+        self.offset = max((span[3] for line in lines for span in line["spans"]), default=0.0)
+
+    @property
+    def next_round(self) -> int:
+        """The first round without a line."""
+        return self._next
+
+    def span(self, round_: int, step: str, client: str | None, started: float, ended: float) -> None:
+        """Record that a step of a round ran from `started` to `ended`, in seconds since 1970."""
+        shift = self.offset - self.began
+        self._spans.setdefault(round_, []).append((step, client, round(started + shift, 4), round(ended + shift, 4)))
+
+    def close(self, round_: int, metrics: Metrics) -> None:
+        """Write the round's line as soon as all earlier lines are written.
+
+        Args:
+            metrics: the test set's metrics of the model that the round produced; empty without a test set.
+        """
+        self._pending[round_] = metrics
+        with self.path.open("a") as file:
+            while self._next in self._pending:
+                file.write(json.dumps(self._build_line(self._next, self._pending.pop(self._next))) + "\n")
+                self._next += 1
+
+    def _build_line(self, round_: int, metrics: Metrics) -> dict[str, Any]:
+        summary = read_summary(self.store, self.settings.name, round_)
+        if summary is None:
+            raise AssertionError(f"round {round_} has a model and no summary")
+        unmasked = unmasking(self.store, self.settings, summary, self._read_creation_time)
+        return round_line(summary, metrics, self._count_bytes(round_, summary), self._spans.pop(round_, []), unmasked)
+
+    def _read_creation_time(self, key: keys.Key) -> float | None:
+        return self.store.stat(str(key)).created if exists(self.store, str(key)) else None
+
+    def _count_bytes(self, round_: int, summary: Summary) -> dict[str, int]:
+        name = self.settings.name
+        model = self.store.stat(str(keys.Model(name, round_))).size
+        without_update = {*summary.absent, *summary.withdrawn}
+        updates = [client for client in self.settings.roster if client not in without_update]
+        sizes = []
+        for client in updates:
+            with suppress(NotFound):  # removed by hand
+                sizes.append(self.store.stat(str(keys.Answer(name, client, round_))).size)
+        return moved(model, sizes)
+
+
+def is_measurable(rounds: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether the last line of rounds.jsonl has a finite metric, or no metrics at all."""
+    last = rounds[-1]["metrics"].values() if rounds else ()
+    return not last or any(value is not None for value in last)
+
+
+def read_rounds(path: Path) -> list[dict[str, Any]]:
+    """Return the complete lines of rounds.jsonl, in order; none if the file does not exist.
+
+    Raises:
+        RunStopped: a line is not JSON.
+    """
+    if not path.exists():
+        return []
+    lines = path.read_text().split("\n")[:-1]  # text after the last newline was truncated by a crash
+    try:
+        return [json.loads(line) for line in lines]
+    except ValueError as error:
+        raise RunStopped(
+            f"{path}: expected a line of JSON for each round: {error}; remove it: `fedbucket run` recreates it"
+        ) from error

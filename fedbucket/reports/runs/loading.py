@@ -1,0 +1,47 @@
+"""Load a model from a weight file and a task: a torch module, a table model, or a NumPy task's own model."""
+
+import json
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from fedbucket.extras import require_extra
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.kind import TaskCode
+from fedbucket.learners.kinds import kind_named, kind_of_task
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.model_file import read_model_file
+from fedbucket.protocol.settings import Table, read_federation, validate
+
+Source = str | Path | Mapping[str, Callable[..., Any]]
+"""A task's Python file or functions; or the settings with the [table] that the built-in task needs."""
+
+
+def load_model(weights: bytes, source: str, task: Source | Table) -> Any:
+    """Return the table model in a file that has its own schema, and otherwise the task's model with its weights."""
+    file = read_model_file(weights, source)
+    if file is not None and file.table.uses_sums:  # other table models have a schema once they are personalised
+        return kind_named(file.table.model).load(file, source)
+    code, table = _resolve_task(task)
+    kind = kind_of_task(code)
+    if kind.needs_torch:
+        require_extra("client")
+    return kind.load_with_task(weights, code, table)
+
+
+def _resolve_task(source: Source | Table) -> tuple[TaskCode, Table | None]:
+    """Return the task's code, and the schema if it is the built-in task."""
+    if isinstance(source, Mapping):
+        return source, None
+    if isinstance(source, Table):
+        return BUILT_IN["table"], source
+    path = Path(source)
+    if path.suffix == ".json":
+        content = json.loads(path.read_text(encoding="utf-8"))
+        section = content.get("settings", content).get("table")  # summary.json has federation.json as its `settings`
+        if section is None:
+            raise SettingsError(str(path), ["settings.table: is missing: name the Python file of the run's own task"])
+        return BUILT_IN["table"], validate(Table, section, str(path))
+    if path.suffix == ".toml":
+        return BUILT_IN["table"], read_federation(path).table
+    return path, None

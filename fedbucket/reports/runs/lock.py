@@ -1,0 +1,51 @@
+"""The lock that allows only one process in a run's folder."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from fcntl import LOCK_NB, LOCK_SH, flock
+
+from fedbucket.protocol.errors import RunStopped
+from fedbucket.protocol.stores.file import TEMPORARY
+from fedbucket.reports.runs.bucket import RunBucket
+from fedbucket.reports.runs.downloads import release_downloads
+from fedbucket.reports.runs.folder import RunFolder
+
+_LOCK_FILE = ".running"
+_LOCK_TIMEOUT = 1  # seconds; longer than `is_interrupted` ever holds the lock
+
+
+@contextmanager
+def lock_run(run: RunFolder) -> Iterator[None]:
+    """Lock the run's folder, and remove the files that an earlier process left half written.
+
+    The operating system releases the lock when its process dies. The run's downloads are deleted afterwards.
+
+    Raises:
+        RunStopped: another process holds the lock.
+    """
+    from filelock import FileLock, Timeout  # imported lazily, because reading a run does not need it
+
+    try:
+        with FileLock(run.path / _LOCK_FILE, timeout=_LOCK_TIMEOUT):
+            for path in run.path.glob(f"*/*/{TEMPORARY}/*"):
+                path.unlink()
+            for folder in run.path.glob("buckets/*"):
+                boot_time = time.time() - time.monotonic()
+                RunBucket(folder).recover(boot_time)
+            try:
+                yield
+            finally:
+                release_downloads(run)
+    except Timeout as error:
+        raise RunStopped(f"{run.path}: another process runs this federation; wait for it, or end it") from error
+
+
+def is_interrupted(run: RunFolder) -> bool:
+    """Return whether a process has run in the folder, and none does now."""
+    try:
+        with (run.path / _LOCK_FILE).open() as file:
+            flock(file, LOCK_SH | LOCK_NB)  # held until the file is closed; shared, so that others can check too
+    except OSError:  # the file is locked, missing or unreadable
+        return False
+    return True

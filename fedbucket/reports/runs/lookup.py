@@ -1,0 +1,182 @@
+"""Resolve a run's name, folder, URL or client.toml to its bucket, records and models."""
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from fedbucket.aggregator.study_view import is_copy
+from fedbucket.learners.proposals.options import FittedModel
+from fedbucket.learners.results.scores import Scores, together
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AccessDenied, NotFound, RunStopped, SettingsError
+from fedbucket.protocol.public import list_federations, newest_model, read_settings
+from fedbucket.protocol.stores import ANY_SIZE, PrunableStore, Store, exists, open_store
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.runs.client_buckets import client_bucket, is_client_file
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.journal import read_rounds
+
+
+def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> Path:
+    """Return the folder of a run, given that or its name under runs/; raises SettingsError.
+
+    Args:
+        holding: the folder must contain one of these. A simulated run has no buckets.
+    """
+    for path in (Path(run), Path("runs") / run):
+        if any((path / part).exists() for part in holding):
+            return path.resolve()
+        if (path / "environment.sh").is_file() and not (path / "buckets").exists():
+            remedy = f"while it runs, source {path / 'environment.sh'}, and give the bucket's URL or a client's file"
+            raise SettingsError(run, [f"`fedbucket emulate` saves this run only when it ends: {remedy}"])
+    studies = sorted(path.parent for home in (Path(run), Path("runs") / run) for path in home.glob("*/summary.json"))
+    if len(studies) == 1:  # `fedbucket statistics` keeps each of its studies in a folder of the federation's
+        return run_path(str(studies[0]), holding)
+    if studies:
+        raise SettingsError(run, [f"expected one run: name one of those in it, {', '.join(map(str, studies))}"])
+    existing = sorted(
+        {path.parent.name for name in ("buckets", "summary.json") for path in Path("runs").glob(f"*/{name}")}
+    )
+    expected = "expected a run's folder, or the name of one under runs/"
+    hint = f"found {', '.join(existing)}" if existing else f"found none in {Path('runs').resolve()}"
+    buckets = "for a bucket give its URL or your client.toml, for a bucket in a folder file:///…"
+    raise SettingsError(run, [f"{expected}: {hint}; {buckets}"])
+
+
+def is_bucket(run: str) -> bool:
+    """Return whether `run` leads to a bucket, as a URL or a client.toml, and not to a run's folder."""
+    return "://" in run or is_client_file(run)
+
+
+def run_folder(run: str) -> RunFolder | None:
+    """Return the folder of a run as `run_path` finds it; None for a bucket."""
+    return None if is_bucket(run) else RunFolder(run_path(run))
+
+
+def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]:
+    """Return the parent bucket of a run's folder, a URL or a client.toml, and the name of the federation.
+
+    Raises:
+        SettingsError: no such run, no such federation, or none named where the bucket holds several.
+    """
+    if is_client_file(run):
+        return client_bucket(run, federation)
+    if "://" not in run and not (run_path(run) / "buckets").is_dir():
+        raise SettingsError(
+            run,
+            [
+                "has no buckets: it was simulated, or they were removed; `fedbucket report`, `compare` and `export` "
+                "read it"
+            ],
+        )
+    store = open_store(run) if "://" in run else RunFolder(run_path(run)).parent
+    if federation and _has_federation(store, federation):
+        return store, federation  # without listing the bucket, which a client may not be permitted to do
+    try:
+        folders = list_federations(store)
+    except (AccessDenied, PermissionError) as error:
+        advice = f"{federation} was not found" if federation else "name the federation with --study"
+        advice += " (a study goes by CONSORTIUM.STUDY)"
+        raise AccessDenied(f"{error}\nThe bucket cannot be listed with these credentials: {advice}") from error
+    matches = [name for name in folders if federation in (None, name, name.partition(".")[2])]
+    if len(matches) > 1:
+        raise SettingsError(run, [f"holds the federations {', '.join(matches)}: name one with --study"])
+    if not matches:
+        found = ", ".join(folders) or "none. `fedbucket start` publishes one"
+        raise SettingsError(run, [f"expected {federation or 'a federation'} in its parent bucket, found {found}"])
+    return store, matches[0]
+
+
+def _has_federation(store: Store, name: str) -> bool:
+    return bool(re.fullmatch(keys.FEDERATION_OR_STUDY, name)) and exists(store, str(keys.Settings(name)))
+
+
+def recorded(run: str, federation: str | None = None) -> Recorded:
+    """Return a run's summary, rounds and scores.
+
+    Args:
+        run: its folder, its name under runs/, the URL of a parent bucket, or a client.toml.
+        federation: which one, where a bucket holds several.
+
+    Raises:
+        SettingsError: there is no such run or federation.
+        RunStopped: a file of the run is not valid JSON.
+    """
+    folder = run_folder(run)
+    if folder is None or not folder.summary.exists():
+        summary, rounds = read_bucket(*parent_bucket(run, federation))
+        logged = read_rounds(folder.rounds) if folder else []  # may lag by a round or two, but has the metrics
+        return Recorded(summary, logged or rounds, {})
+    summary = _read_json(folder.summary)
+    if not summary.keys() & {"settings", "settings_sha256"}:
+        raise RunStopped(f"{folder.summary}: is not a valid run summary; `fedbucket run` recreates it")
+    if "settings" not in summary:  # written by an earlier version
+        summary["settings"] = read_settings(*parent_bucket(run, federation)).model_dump(mode="json")
+    compared = _read_json(folder.comparison) if folder.comparison.exists() else {}
+    return Recorded(summary, read_rounds(folder.rounds), _combine_scores(compared))
+
+
+def _read_json(path: Path) -> dict[str, Any]:
+    try:
+        content: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
+    except ValueError as error:
+        raise RunStopped(f"{path}: expected JSON: {error}; `fedbucket run` recreates it") from error
+    return content
+
+
+def _combine_scores(compared: Mapping[str, Any]) -> dict[str, Scores]:
+    """Return each model's scores in comparison.json: on the common test set or, without one, on all held-out rows."""
+    scores = {}
+    for model in ("federated", "constant"):
+        by_set = compared.get(model, {})
+        if by_set:
+            entries = [by_set[""]] if "" in by_set else by_set.values()
+            scores[model] = together([_parse_scores(entry) for entry in entries])
+    return scores
+
+
+def _parse_scores(entry: Mapping[str, Any]) -> Scores:
+    return Scores(rows=entry["rows"], metrics=entry["metrics"], partial=tuple(entry["partial"]))
+
+
+def model_file(run: str, federation: str | None = None, round_: int | None = None) -> bytes:
+    """Return a global model of a run as a weight file; the other arguments are those of `recorded`.
+
+    Args:
+        round_: the number of the model; None for the newest.
+    """
+    if round_ is None and not is_bucket(run) and (model := RunFolder(run_path(run)).model).exists():
+        return model.read_bytes()
+    store, name = parent_bucket(run, federation)
+    number = require_newest_model(store, name) if round_ is None else round_
+    return store.read(str(keys.Model(name, number)), limit=ANY_SIZE)
+
+
+def require_newest_model(store: Store, federation: str) -> int:
+    """Return the number of the newest global model; raises NotFound, with the reason, if there is none."""
+    if (number := newest_model(store, federation)) is not None:
+        return number
+    if keys.consortium_of(federation) is None:
+        reason = "start it with `fedbucket start`"
+    elif is_copy(store, federation):
+        reason = "the function copies it when the study has ended"
+    else:
+        reason = "the study has not started. `fedbucket status` shows who has approved it"
+    raise NotFound(f"{federation} in {store.url} has no model yet: {reason}")
+
+
+def find_fitted_model(source: str) -> FittedModel:
+    """Return the model of a run, or the one in a file. The clients of a file are known if it is a run's final model."""
+    path = Path(source)
+    if not path.is_file():
+        return FittedModel(model_file(source), _list_clients(source))
+    data, folder = path.read_bytes(), str(path.parent)
+    is_of_run = (path.parent / "summary.json").exists() and model_file(folder) == data
+    return FittedModel(data, _list_clients(folder) if is_of_run else None)
+
+
+def _list_clients(run: str) -> list[str]:
+    return sorted(entry["id"] for entry in recorded(run).summary["settings"]["client"])

@@ -1,0 +1,31 @@
+"""The part of a local run's records that its study has released. The rest was measured on the rows, without noise.
+
+The fields to keep are listed, so that a new measurement stays out unless someone decides otherwise.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from fedbucket.learners.results.stored_notices import store_notices
+from fedbucket.protocol.notices import Notice
+from fedbucket.reports.content.recorded import Recorded
+
+_TERMS = {"name", "version", "date", "clients", "settings", "settings_sha256", "privacy", "metrics_shared"}
+_COURSE = {"rounds", "planned_rounds", "finished", "fitted", "warning", "exit_status", "never_averaged", "model_sha256"}
+_NOISED_COUNTS = {"row_flow", "tables"}
+_OF_ROUND = {"round", "void", "cohort", "left_out", "absent", "withdrawn", "rejected"}
+
+
+def select_released(recorded: Recorded, model_fields: Collection[str], notices: Sequence[Notice]) -> Recorded:
+    """Return the records of a private study of sums without exact figures, and with these notices.
+
+    Args:
+        model_fields: the fields of the summary that were read from the released model.
+    """
+    summary = _select(recorded.summary, {*_TERMS, *_COURSE, *_NOISED_COUNTS, *model_fields})
+    rounds = [_select(line, _OF_ROUND) for line in recorded.rounds]
+    return Recorded(summary | store_notices(notices), rounds, scores={})
+
+
+def _select(fields: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if name in names}

@@ -1,0 +1,210 @@
+"""`Run`, which `fedbucket.open` returns: a run's records as plain objects and as pandas data frames."""
+
+import warnings
+from collections.abc import Callable, Iterator
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from numpy.typing import NDArray
+
+from fedbucket.extras import own_errors
+from fedbucket.learners.results.rows import Rows
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.endings import AS_INTENDED, ending
+from fedbucket.protocol.errors import RunStopped, TaskError
+from fedbucket.protocol.records import Receipt
+from fedbucket.protocol.settings import Table, validate
+from fedbucket.protocol.task_files import is_task, read_task_files
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.content.facts import ReportedRound
+from fedbucket.reports.content.measurements import Account, Measurement, accounts, measurements
+from fedbucket.reports.runs.export_files import export_by_suffix
+from fedbucket.reports.runs.loading import Source, load_model
+from fedbucket.reports.runs.lookup import model_file, parent_bucket, recorded, run_path
+from fedbucket.reports.runs.result import Result
+
+
+class Run:
+    """A snapshot of a finished or unfinished run, taken when it was opened.
+
+    Args:
+        place: its folder, its name under runs/, the URL of a parent bucket, or a client.toml.
+        federation: the federation's name, if the bucket holds several.
+        tasks: the task functions that it was run with, if any.
+        reword: adapts the text of its notices.
+
+    Attributes:
+        place: as given.
+        summary: the content of summary.json or, for a bucket, the part of it that the bucket records.
+
+    Example:
+        run = fedbucket.open("runs/study")
+        print(run.ending, run.ledger.frame())
+    """
+
+    def __init__(
+        self,
+        place: str,
+        federation: str | None = None,
+        tasks: Source | None = None,
+        *,
+        reword: Callable[[str], str] = str,
+    ) -> None:
+        self._reword = reword
+        self.place, self._federation, self._tasks = place, federation, tasks
+        with own_errors():
+            self._recorded = recorded(place, federation)
+        self.summary = self._recorded.summary
+
+    def __repr__(self) -> str:
+        return f"<fedbucket.Run {self.summary['name']!r}: {self.ending}>"
+
+    def _repr_html_(self) -> str:
+        return self.result._repr_html_()
+
+    @cached_property
+    def result(self) -> Result:
+        """The answer, its notices, and its tables as numbers.
+
+        Example:
+            run.result.estimates.frame()
+        """
+        with own_errors():
+            return Result(self._recorded, self._reword)
+
+    def export(self, path: str | Path) -> Path:
+        """Write what the suffix asks for: .docx for a paper, .html for the report, .safetensors or .onnx for the model.
+
+        Without a suffix, `path` is a folder for every table as CSV and every figure as SVG.
+
+        Example:
+            run.export("paper.docx")
+        """
+        with own_errors():
+            export_by_suffix(self._recorded, self.place, self._federation, Path(path))
+        return Path(path)
+
+    @property
+    def finished(self) -> bool:
+        """Whether its final model exists."""
+        return self._recorded.finished
+
+    @property
+    def ending(self) -> str:
+        """A description of how it ended, or of how far it has come."""
+        finished = self.summary["finished"]
+        if self.summary.get("waiting"):
+            return "waiting for approvals"
+        if finished:
+            return ending(finished["round"], finished["reason"])
+        return f"{len(self.rounds) or self.summary['rounds']} rounds so far"
+
+    @cached_property
+    def rounds(self) -> Rows[ReportedRound]:
+        """Every closed round: the clients that were averaged or absent, and the metrics of the resulting model.
+
+        Example:
+            clients_per_round = [len(each.cohort) for each in run.rounds]
+        """
+        return Rows(self._recorded.run.rounds)
+
+    @cached_property
+    def metrics(self) -> Rows[Measurement]:
+        """Every measured value, by round, name and client.
+
+        Example:
+            run.metrics.frame().query("name == 'test/accuracy'")
+        """
+        return Rows(measurements(self._recorded.run))
+
+    @cached_property
+    def ledger(self) -> Rows[Account]:
+        """The privacy budget that each client has spent, as ε with its unit, adjacency and δ.
+
+        It is empty without differential privacy, and for a bucket, because the ledgers are private to the clients.
+
+        Example:
+            print(run.ledger.frame())
+        """
+        return Rows(accounts(self._recorded))
+
+    @cached_property
+    def receipts(self) -> Rows[Receipt]:
+        """The parent's decision on every client's answer, by round; raises SettingsError for a simulated run.
+
+        Example:
+            print(run.receipts.frame())
+        """
+        with own_errors():
+            return Rows(self._read_receipts())
+
+    def weights(self, round: int | None = None) -> dict[str, NDArray[Any]]:  # noqa: A002 - the standard term
+        """Return a global model's arrays by name; those of model 0 are the initial ones.
+
+        Args:
+            round: the number of the model; None for the newest.
+
+        Raises:
+            NotFound: there is no such model.
+            SettingsError: the run was simulated, and keeps only its last model.
+
+        Example:
+            initial, final = run.weights(0), run.weights()
+        """
+        with own_errors():
+            return layout.load(model_file(self.place, self._federation, round))
+
+    def model(self, task: Source | None = None) -> Any:
+        """Return the newest model: a `TableModel` if it is fitted from sums, otherwise the task's own model.
+
+        Args:
+            task: as in `fedbucket.load`. It is not needed for a local run, or for a table model in a bucket.
+
+        Raises:
+            FedbucketError: the task is unknown or fails, or its model does not match the weights.
+
+        Example:
+            predictions = run.model().predict(frame)
+        """
+        source: Source | Table | None = task or self._tasks
+        if source is None and self.summary["settings"].get("trainer"):
+            raise TaskError(f"{self.place} was trained by the clients' own code: load weights() into your model")
+        if source is None and "task" not in self.summary and (table := self.summary["settings"].get("table")):
+            source = validate(Table, table, self.place)
+        if source is None:
+            task_path = self.summary.get("task")
+            if task_path is None:
+                raise TaskError(f"{self.place}: does not record its task: pass its file, or its functions, as `task`")
+            source = path = run_path(self.place) / str(task_path)
+            if self._has_changed(path):
+                warnings.warn(f"{source} has changed since {self.place} was run: model() may differ", stacklevel=2)
+        with own_errors():
+            return load_model(model_file(self.place, self._federation), self.place, source)
+
+    def _has_changed(self, task: Path) -> bool:
+        digest = self.summary.get("task_sha256")
+        if digest is None or not is_task(task):
+            return False
+        files = read_task_files(task)
+        return digest not in (files.sha256, sha256(files.code))  # earlier versions recorded only the main module
+
+    def _read_receipts(self) -> Iterator[Receipt]:
+        store, name = parent_bucket(self.place, self._federation)
+        for each in self.rounds:
+            for info in store.list(keys.receipts(name, each.number)):
+                yield Receipt.from_bytes(store.read(info.key), info.key)
+
+
+def require_learning(run: Run) -> None:
+    """Raise RunStopped if a finished run has averaged nothing."""
+    if run.summary["exit_status"] != AS_INTENDED and not any(each.cohort for each in run.rounds):
+        raise RunStopped(run.summary["warning"] or run.ending)
+
+
+def warn_of_ending(run: Run) -> None:
+    """Warn if a finished run did not end as intended; raises RunStopped if nothing was learned."""
+    require_learning(run)
+    if run.summary["exit_status"] != AS_INTENDED:
+        warnings.warn(run.summary["warning"] or run.ending, stacklevel=3)

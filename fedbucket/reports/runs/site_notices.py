@@ -1,0 +1,71 @@
+"""What follows for a local study from how its rows were divided among sites."""
+
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from fedbucket.learners.results.rounding import format_spent
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
+from fedbucket.protocol.privacy.promise import state_total_epsilon
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.wording import count, make_id, short, some
+
+_WITHOUT_SITE = "Left out for lack of a site"
+
+
+def list_site_notices(
+    settings: FederationSettings, rows_without_site: int | None, sites_per_person: int
+) -> Iterator[Notice]:
+    """Yield the notices on rows without a site, and on persons at several sites."""
+    if rows_without_site:
+        yield Notice(
+            "rows-left-out",
+            f"{_WITHOUT_SITE}: {count(rows_without_site, 'row')}.",
+            "An empty cell, NA and the like name no site. No count of the study includes these rows.",
+        )
+    if sites_per_person > 1:
+        yield Notice(
+            "shared-persons",
+            f"Some persons occur at up to {sites_per_person} sites, and count as a different person at each.",
+            _describe_combined_cost(settings, sites_per_person),
+            "Keep each person at one site. If the sites only reuse identifiers, make these distinct.",
+        )
+
+
+def remove_exact_count(notice: Notice) -> Notice:
+    """Return a notice without the number of rows that lack a site, which no study has released."""
+    if notice.sentence.startswith(_WITHOUT_SITE):
+        return replace(notice, sentence=f"{_WITHOUT_SITE}: some rows.")
+    return notice
+
+
+def warn_of_similar_names(names: Iterable[str]) -> Iterator[Notice]:
+    """Yield a notice for each set of sites whose names differ only in accents or punctuation."""
+    by_id: dict[str, list[str]] = {}
+    for name in names:
+        if all(make_id(letter) for letter in name if letter.isalpha()):  # an id drops the letters of other scripts
+            by_id.setdefault(make_id(name), []).append(repr(name))
+    for similar in by_id.values():
+        if len(similar) > 1:
+            remedy = "If they are one site, spell them alike."
+            yield Notice("doubtful-column", f"{some(similar, 10)} count as different sites.", remedy=remedy)
+
+
+def combine_epsilon(epsilon: float, delta: float, sites: int, is_masked: bool) -> float:
+    """Return the ε of a person who is at several sites, under Gaussian noise that gives `epsilon` at one.
+
+    Separate uploads compose, so μ grows with √sites. A masked total has one noise for all, so μ grows with sites.
+    """
+    return gaussian_epsilon(gaussian_mu(epsilon, delta) * (sites if is_masked else math.sqrt(sites)), delta)
+
+
+def _describe_combined_cost(settings: FederationSettings, sites: int) -> str:
+    total = state_total_epsilon(settings)
+    if total is None:
+        return "Intervals can then be too narrow."
+    if settings.privacy.mechanism == "dp-sgd" or settings.samples_rounds:
+        return "The stated ε does not hold for them."
+    combined = combine_epsilon(total.epsilon, total.delta, sites, settings.secure_aggregation is not None)
+    unit = "person" if settings.protects_persons else "person with one row at each site"
+    return f"Their combined guarantee is ε = {format_spent(combined)} per {unit}, δ = {short(total.delta)}."

@@ -1,0 +1,150 @@
+"""Find a table model from what a user names: a run, a model file, a parent bucket or a client.toml."""
+
+import json
+import time
+from dataclasses import replace
+from pathlib import Path
+
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.kinds import kind_named, kind_of
+from fedbucket.learners.personalization import NOT_COVERED
+from fedbucket.learners.prediction.table_model import TableModel
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import InvalidTensorFile, NotFound, TaskError
+from fedbucket.protocol.model_file import PERSONALIZED, TableModelFile, read_model_file
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.privacy.statement import privacy_statement
+from fedbucket.protocol.public import FINAL, read_settings
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client, read_federation, validate
+from fedbucket.protocol.settings.reading import read_toml
+from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.protocol.stores.memory import MemoryStore
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import WeightFile, open_weights, weights_differ
+from fedbucket.reports.runs.client_buckets import find_federation, open_federation
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.lookup import parent_bucket, require_newest_model, run_path
+
+_CUSTOM_TASK = (
+    'is not a model of the built-in task "table". Load its PyTorch module with fedbucket.load(FILE, TASK), or the '
+    "weights of your own training loop with the safetensors library"
+)
+
+
+def find_table_model(place: str, federation: str | None = None, settings: Path | None = None) -> TableModel:
+    """Return the newest table model at `place`.
+
+    Args:
+        place: a run's folder or name, a federation's folder or file, a model file or its folder, a parent URL or a
+            client.toml.
+        federation: which one, where there are several.
+        settings: for a model file without a schema: its summary.json, federation.json or federation.toml.
+
+    Raises:
+        FedbucketError: there is no such model, or it is not a table model.
+    """
+    path = Path(place)
+    if "://" in place:
+        return read_bucket_model(*parent_bucket(place, federation))
+    if path.is_file() and path.suffix != ".toml":
+        return read_file_model(path, settings)
+    if path.is_file() and "id" in read_toml(path):
+        return _read_client_model(read_client(path), place, federation)
+    if path.suffix in {".toml", ".safetensors"} and not path.exists():
+        raise NotFound(f"{place}: no such file")
+    if (path / "model.safetensors").is_file() and not (path / "summary.json").exists():  # as `client run` saves it
+        return read_file_model(path / "model.safetensors", settings)
+    run = RunFolder(run_path(_find_run_name(path) or place))
+    if run.model.exists() and run.summary.exists():
+        return read_file_model(run.model, run.summary)
+    return read_bucket_model(*parent_bucket(str(run.path), federation))
+
+
+def _find_run_name(path: Path) -> str | None:
+    """Return the run of a federation's folder or federation.toml; None for any other path."""
+    file = path if path.is_file() else path / "federation.toml"
+    if not file.is_file() or (path / "summary.json").exists():
+        return None
+    return str(read_toml(file).get("name", path))
+
+
+def _read_client_model(client: ClientSettings, source: str, federation: str | None) -> TableModel:
+    name = find_federation(client, federation, source)
+    agreement = client.agreement_on(name)
+    if agreement is not None and agreement.parent and agreement.task not in BUILT_IN:
+        raise TaskError(f"{name} {_CUSTOM_TASK}")
+    return read_bucket_model(open_federation(client, name, source), name)
+
+
+def read_bucket_model(store: Store, federation: str, round_: int | None = None) -> TableModel:
+    """Return a global model, by default the newest. A client's permissions suffice: only the public folder is read."""
+    settings, source = read_settings(store, federation), f"{federation} in {store.url}"
+    number = require_newest_model(store, federation) if round_ is None else round_
+    if settings.table is None or (settings.study is not None and settings.study.task_sha256):
+        raise TaskError(f"{source} {_CUSTOM_TASK}")
+    data = store.read(str(keys.Model(federation, number)), limit=ANY_SIZE)
+    return _build_model(data, source, settings, kind_of(settings).is_fitted(store, number))
+
+
+def _open_file(path: Path) -> WeightFile:
+    store = MemoryStore(time.time)
+    store.create("model", path.read_bytes())
+    return open_weights(store, "model")
+
+
+def read_file_model(path: Path, described: Path | None = None) -> TableModel:
+    """Return the model in a file. One without a schema takes it from `described`, or from settings beside it."""
+    data = path.read_bytes()
+    try:
+        has_schema = read_model_file(data, str(path)) is not None
+    except InvalidTensorFile as error:
+        raise InvalidTensorFile(f"{path}: expected a model file (.safetensors): {error}") from error
+    if has_schema:
+        return _build_model(data, str(path), None)
+    described = described or _find_settings_beside(path)
+    if described.suffix == ".toml":
+        return _build_model(data, str(path), read_federation(described))
+    content = json.loads(described.read_text(encoding="utf-8"))
+    if not isinstance(content, dict) or "settings" not in content:
+        first = path.with_name("000000.safetensors")
+        has_moved = not first.is_file() or weights_differ(_open_file(first), _open_file(path))
+        settings = FederationSettings.from_bytes(described.read_bytes(), str(described))
+        return _build_model(data, str(path), settings, has_moved)
+    if str(content.get("task")).endswith((".py", "/")):
+        raise TaskError(f"{path} {_CUSTOM_TASK}")
+    if content.get("model_sha256") not in {None, sha256(data)}:
+        raise TaskError(f"{path} is not the model that {described} describes: name its federation.toml with --settings")
+    has_moved = set(content.get("never_averaged", ())) != set(content.get("clients", [None]))
+    return _build_model(data, str(path), validate(FederationSettings, content["settings"], str(described)), has_moved)
+
+
+def _find_settings_beside(model: Path) -> Path:
+    folder = model.absolute().parent
+    candidates = [folder / name for name in ("summary.json", "federation.json", "federation.toml")]
+    if folder.name == "models":  # in a bucket's public folder
+        candidates.append(folder.parent / "federation.json")
+    for candidate in candidates:
+        if candidate.is_file():
+            return candidate
+    raise TaskError(
+        f"{model} holds weights without a table schema. For a logistic, linear or mlp table model, name its "
+        "federation.toml with --settings. In Python, pass that file or a PyTorch task as `task`"
+    )
+
+
+def _build_model(data: bytes, source: str, settings: FederationSettings | None, has_moved: bool = True) -> TableModel:
+    metadata = layout.layout_of(data).metadata
+    if (file := read_model_file(data, source)) is None:
+        if settings is None or settings.table is None:
+            raise TaskError(f"{source} {_CUSTOM_TASK}")
+        if metadata.get("federation", settings.name) != settings.name:
+            raise TaskError(f"{source} belongs to {metadata['federation']!r}, but the settings to {settings.name!r}")
+        privacy = NOT_COVERED if PERSONALIZED in metadata else str(privacy_statement(settings))
+        file = TableModelFile(settings.table, layout.load(data), privacy)
+    file = replace(file, has_moved=has_moved and metadata.get("round") != "0")
+    model = replace(kind_named(file.table.model).load(file, source), federation=metadata.get("federation"))
+    if FINAL in metadata or "round" not in metadata:
+        return model
+    unfinished = f"This is model {metadata['round']} of the federation and not its final model."
+    return replace(model, notices=(Notice("unfinished", unfinished), *model.notices))

@@ -1,0 +1,116 @@
+"""The live view of a running federation: its answers, metrics, spent budget and remaining time."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from math import nan
+
+from fedbucket.aggregator.blockers import with_blockers
+from fedbucket.aggregator.inspection import Status, status
+from fedbucket.aggregator.next_model import read_summary
+from fedbucket.aggregator.public_view import can_read_rounds, public_status
+from fedbucket.aggregator.study_view import study_status
+from fedbucket.learners.sums.plans import spent_share
+from fedbucket.protocol import keys
+from fedbucket.protocol.privacy.statement import privacy_statement
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.stores import Store
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.journal import is_measurable, read_rounds
+from fedbucket.reports.runs.lock import is_interrupted
+
+_RELEASED = {"uploaded", "accepted", "rejected"}  # the states of a client that has been charged for the open round
+
+
+@dataclass(frozen=True)
+class View:
+    """A snapshot of a federation.
+
+    Attributes:
+        metrics: by closed round, in order: those of the test set or, without one, those that the clients shared.
+        privacy: a description of what a client that released in every round has spent; None without a guarantee.
+        left: the seconds until all rounds are done, at the pace of the closed rounds; None if unknown.
+        interrupted: whether it is an unfinished local run whose process has ended.
+    """
+
+    status: Status
+    metrics: Mapping[int, Metrics]
+    privacy: str | None
+    left: float | None
+    interrupted: bool
+
+
+def choose_poll_interval(store: Store) -> int:
+    """Return the seconds between polls: short for a folder, longer for a cloud bucket, which bills each request."""
+    return 1 if store.url.startswith("file:") else 15
+
+
+def status_of(store: Store, federation: str, run: RunFolder | None) -> Status:
+    """Return a federation's status; raises NotFound if it has not been started.
+
+    Args:
+        store: the parent bucket.
+        run: the run's folder, which shows whether the last model could be measured; None if there is only a bucket.
+    """
+    if keys.consortium_of(federation):
+        current = study_status(store, read_settings(store, federation))
+    elif can_read_rounds(store, federation):
+        current = status(store, federation)
+    else:
+        current = public_status(store, federation)
+    if run is None:  # a local run is one command, so it has no other party to wait for
+        return with_blockers(store, read_settings(store, federation), current)
+    if current.outcome is None:
+        return current
+    return replace(current, outcome=replace(current.outcome, measurable=is_measurable(read_rounds(run.rounds))))
+
+
+class Watch:
+    """Polls one federation, and caches what cannot change.
+
+    Args:
+        store: the parent bucket.
+        run: the run's folder; None if there is only a bucket.
+    """
+
+    def __init__(self, store: Store, federation: str, run: RunFolder | None) -> None:
+        self._store, self._federation, self._run = store, federation, run
+        self._settings = read_settings(store, federation)
+        self._shared: dict[int, Metrics] = {}
+
+    def poll(self) -> View:
+        """Return the current view; raises NotFound if the federation has not been started."""
+        current = status_of(self._store, self._federation, self._run)
+        stopped = self._run is not None and not current.finished and is_interrupted(self._run)
+        metrics = {} if current.limited else self._read_metrics(current.round)
+        return View(current, metrics, self._describe_privacy(current), self._estimate_seconds_left(current), stopped)
+
+    def _read_metrics(self, newest: int) -> Mapping[int, Metrics]:
+        lines = read_rounds(self._run.rounds) if self._run else []
+        tested = {
+            line["round"]: {name: nan if value is None else value for name, value in line["metrics"].items()}
+            for line in lines
+        }
+        if any(tested.values()):
+            return tested
+        for round_ in range(len(self._shared), newest):
+            summary = read_summary(self._store, self._federation, round_)
+            self._shared[round_] = summary.metrics if summary else {}
+        return self._shared
+
+    def _describe_privacy(self, current: Status) -> str | None:
+        if (guarantee := self._settings.guarantee) is None:
+            return None
+        released = current.round
+        if any(answer.state in _RELEASED for answer in current.answers):
+            released += 1
+        spent = guarantee.epsilon_after(spent_share(self._settings, range(released))) if released else 0.0
+        amount = "a part" if spent is None else f"ε = {spent:.3g}"
+        return f"{amount} of the agreed {privacy_statement(self._settings).guarantee}"
+
+    def _estimate_seconds_left(self, current: Status) -> float | None:
+        if current.finished or current.copied or not current.round:
+            return None
+        first, newest = (self._store.stat(str(keys.Model(self._federation, at))) for at in (0, current.round))
+        seconds_per_round = (newest.created - first.created) / current.round
+        return max(0.0, seconds_per_round - current.age) + seconds_per_round * (current.rounds - current.round - 1)

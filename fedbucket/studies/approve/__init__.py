@@ -1,0 +1,1 @@
+"""A member's review of a proposed study, and the decision to approve or decline it."""

@@ -1,0 +1,189 @@
+"""The rules of a member's decisions: which study is meant, and when it may be approved, declined or left."""
+
+import math
+from collections.abc import Collection
+from dataclasses import replace
+
+from pydantic import TypeAdapter, ValidationError
+
+from fedbucket.client.consortium.approvals import find_approval, has_ended, list_approvals
+from fedbucket.client.consortium.bindings import describe_remedy
+from fedbucket.client.consortium.deciding import record_refusal
+from fedbucket.client.consortium.member import Member
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import DeclineCode
+from fedbucket.protocol.errors import ConsentRefused, NotFound, StoreError
+from fedbucket.protocol.settings import Seconds
+from fedbucket.protocol.stores import exists
+from fedbucket.reports.runs.client_buckets import list_own_studies, select_federation
+from fedbucket.studies.approve.questions import Topic, check_fingerprint, list_questions
+from fedbucket.studies.approve.review import Review, approve_study, build_refusal, confirm_reviewed_table, decline_study
+from fedbucket.studies.members.member_access import (
+    has_finished,
+    is_waiting,
+    read_own_decision,
+    refresh_study,
+    study_store,
+)
+
+LONGEST_LIFETIME = 3650 * 86400  # seconds for which an approval can be given
+DEFAULT_DAYS = 60
+
+
+def parse_lifetime(written: str) -> int:
+    """Return the seconds for which an approval lasts, given as a duration such as "60d"; raises ValueError."""
+    try:
+        seconds: int = TypeAdapter(Seconds).validate_python(written)
+    except ValidationError:
+        seconds = 0
+    if not 0 < seconds <= LONGEST_LIFETIME:
+        raise ValueError(f"expected a duration from 1s to 3650d, such as 12h or 60d, got {written!r}")
+    return seconds
+
+
+def parse_epsilon(written: str) -> float:
+    """Return the budget that an approver grants; raises ValueError."""
+    try:
+        epsilon = float(written)
+    except ValueError:
+        epsilon = math.nan
+    if not 0 < epsilon < math.inf:
+        raise ValueError(f"expected a positive number, got {written!r}")
+    return epsilon
+
+
+def select_study_to_review(member: Member, wanted: str | None, source: str) -> str:
+    """Return the full name of the study that is meant: by default, the only one that awaits a decision."""
+    studies = list_own_studies(member.client.settings, with_newer=True)
+    if wanted is not None:
+        return select_federation(studies, wanted, source, "by its full name")
+    waiting = [
+        name for name in studies if find_approval(member, name) is None and is_waiting(study_store(member, name), name)
+    ]
+    if not waiting:
+        is_relayed = any(membership.relayed for membership in member.client.settings.consortium)
+        delay = " A new study appears after the function's next sweep." * is_relayed
+        raise NotFound(f"no study waits for a decision of {member.id}: `fedbucket studies` lists all.{delay}")
+    return select_federation(waiting, None, source, "with --study")
+
+
+def require_undecided(member: Member, study: str) -> None:
+    """Raise ConsentRefused if the member has decided on a study, or it takes no more decisions."""
+    if (decision := read_own_decision(member, study)) != "undecided":
+        advice = " To leave the study, run `fedbucket withdraw`. To accept a changed table, add --confirm-table."
+        advice *= decision == "approved"
+        raise ConsentRefused(f"{member.id} has already decided on {study}: {decision}. That cannot be changed.{advice}")
+    if not is_waiting(member.state, study):
+        raise ConsentRefused(f"{study} no longer waits for approvals: it has started or ended")
+
+
+def require_approvable(review: Review) -> None:
+    """Raise ConsentRefused if no answer to a question could make the study approvable."""
+    if review.refusals:
+        raise ConsentRefused("\n  ".join([f"{review.settings.name} cannot be approved:", *review.refusals]))
+    if review.needs_budget:
+        raise ConsentRefused(
+            "nothing was recorded: the study protects a unit that has no budget. Open a separate ledger for it with "
+            "--other-budget EPSILON, or use --decline budget"
+        )
+
+
+def approve(
+    member: Member, review: Review, confirmed: Collection[Topic], fingerprint: str | None, approver: str, lifetime: int
+) -> Review:
+    """Record an approval for `lifetime` seconds, and return the review with it. `relay_decision` then sends it.
+
+    Args:
+        confirmed: the topics of `list_questions` to which the approver has said yes.
+        fingerprint: the member list's, as the approver got it from the other members.
+
+    Raises:
+        ConsentRefused: the study cannot be approved, or a question is open. Nothing was recorded.
+    """
+    require_approvable(review)
+    _require_answers(review, confirmed)
+    check_fingerprint(review, fingerprint)
+    name = _recheck(member, review)
+    approval = approve_study(member, review, approver, lifetime)
+    return replace(review, approval=approval, decision=read_own_decision(member, name))
+
+
+def require_confirmable(member: Member, review: Review) -> None:
+    """Raise ConsentRefused unless the study's approval could hold for the table that answers it now."""
+    name, approval, payment = review.settings.name, review.approval, review.payment
+    if approval is None or has_ended(member, name):
+        raise ConsentRefused(f"{member.id} has no approval of {name} in force, so there is no table to confirm")
+    require_approvable(review)
+    if not review.table.can_confirm:
+        remedy = describe_remedy(name, is_released=True)
+        raise ConsentRefused(f"{name} has had a release, so its table can no longer be changed. {remedy}")
+    if payment is not None and payment.is_other and payment.budget != approval.other_budget:
+        raise ConsentRefused(
+            f"nothing was recorded: the approval of {name} did not grant the budget of the ledger {payment.dataset!r}. "
+            "Restore the table, or withdraw"
+        )
+
+
+def confirm_table(member: Member, review: Review, confirmed: Collection[Topic], approver: str) -> Review:
+    """Let an approval hold for the reviewed table, and return the review with that. Arguments as for `approve`.
+
+    Raises:
+        ConsentRefused, BudgetExceeded: the table cannot be confirmed, or a question is open. Nothing was recorded.
+    """
+    require_confirmable(member, review)
+    _require_answers(review, confirmed)
+    confirm_reviewed_table(member, review, approver)
+    return replace(review, table=replace(review.table, approved=review.table.current, changes=()))
+
+
+def _require_answers(review: Review, confirmed: Collection[Topic]) -> None:
+    if unanswered := [question.text for question in list_questions(review) if question.topic not in confirmed]:
+        raise ConsentRefused(f"nothing was recorded. Not confirmed: {' '.join(unanswered)}")
+
+
+def decline(member: Member, review: Review, code: DeclineCode, approver: str, lifetime: int) -> Review:
+    """Record a refusal, and return the review with it."""
+    name = _recheck(member, review)
+    refusal = decline_study(member, review.settings, code, approver, lifetime)
+    return replace(review, approval=refusal, decision=read_own_decision(member, name))
+
+
+def decline_newer(
+    member: Member, study: str, settings_sha256: str, code: DeclineCode, approver: str, lifetime: int
+) -> None:
+    """Record a refusal of a study whose settings this version cannot read."""
+    require_undecided(member, study)
+    record_refusal(member, build_refusal(member, study, settings_sha256, code, approver, lifetime))
+
+
+def select_study_to_leave(member: Member, wanted: str | None, source: str) -> str:
+    """Return the study that is meant. The client's own buckets suffice, so the parent cannot prevent a withdrawal."""
+    decisions = [each for joined in member.client.settings.consortium for each in list_approvals(member, joined.name)]
+    approved = [each.federation for each in decisions if each.answer == "ready"]
+    if wanted is None:
+        kept = [name for name in approved if not exists(member.approvals, str(keys.Revocation(name)))]
+        names = [name for name in kept if not is_known_to_be_over(member, name)]
+    else:
+        names = [name for name in approved if wanted in (name, name.partition(".")[2])]
+    if not names:
+        raise NotFound(
+            f"{member.id} has not approved {repr(wanted) if wanted else 'any study that still runs'}, so there is "
+            "nothing to withdraw from. To refuse a waiting study, run `fedbucket approve --decline CODE`"
+        )
+    return select_federation(names, wanted, source, "with --study")
+
+
+def is_known_to_be_over(member: Member, study: str) -> bool:
+    """Return whether a study has ended; False if the parent bucket cannot be reached."""
+    try:
+        return has_finished(member, study)
+    except (StoreError, OSError):
+        return False
+
+
+def _recheck(member: Member, review: Review) -> str:
+    """Return the study's name if it still waits: a person may have taken hours."""
+    name = review.settings.name
+    refresh_study(member, name)
+    require_undecided(member, name)
+    return name

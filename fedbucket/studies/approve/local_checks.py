@@ -1,0 +1,237 @@
+"""Whether a member can run a study: its task and its data. A person sees the result, and nothing is sent."""
+
+import sys
+from collections.abc import Sequence
+from contextlib import redirect_stdout, suppress
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any, Literal
+
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.tasks import find_task, installed_here, list_task_files, read_installed
+from fedbucket.client.data import choose_download_scratch, client_source
+from fedbucket.client.holdout_key import preview_holdout_key
+from fedbucket.client.input_checks import check_data
+from fedbucket.client.table_choice import find_table_name
+from fedbucket.deployment.runtime.sites import open_site
+from fedbucket.files import private_scratch
+from fedbucket.learners.built_in import task_file
+from fedbucket.learners.site import SiteAccess
+from fedbucket.learners.sums.scale import judge_size
+from fedbucket.protocol.errors import ConsentRefused, FedbucketError, StoreError
+from fedbucket.protocol.notices import Notice, list_warning_texts
+from fedbucket.protocol.privacy.statement import NOT_NOISED
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, Table
+from fedbucket.protocol.weights.layout import layout_of
+from fedbucket.studies.check.preflight import Outcome, Preflight, run_preflight
+from fedbucket.studies.check.table_check import check_table, describe_counts
+from fedbucket.studies.members.member_access import is_deployed
+from fedbucket.studies.propose.start import count_initial_weights, first_model
+from fedbucket.tables.blocks.size import count_rows
+from fedbucket.tables.blocks.streaming import needs_streaming
+from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.checks.repeats import find_repeats
+from fedbucket.tables.checks.verdict import judge_table
+from fedbucket.tables.detect.file_section import place_headings
+from fedbucket.tables.formats.sources import declaration_of, locate_columns, read_names
+from fedbucket.tables.rows.parsing import count_rows_in_memory
+from fedbucket.wording import full_stop, sentence
+
+DataVerdict = Literal["fits", "unfit", "unreadable", "unchecked"]
+_UNFIT = "The local data do not fit the study."
+
+
+@dataclass(frozen=True)
+class LocalChecks:
+    """The result of all local checks.
+
+    Attributes:
+        task_problem: why the deployment cannot run the study's task; None if it can.
+        data: "unreadable" if this person cannot read them, "unchecked" if there is no schema to check them against.
+        details: what else was found in the data. It has no noise, so it is not for the sheet.
+        preflight: the outcome of trying the task on the data; None if the study trains no task.
+        notices: the problems and the warnings, the problems first.
+        weights: how many weights a round trains, for the forecast of its noise; None if it is unknown here.
+    """
+
+    task_problem: str | None
+    data: DataVerdict
+    details: list[str] = field(default_factory=list)
+    preflight: Outcome | None = None
+    notices: list[Notice] = field(default_factory=list)
+    weights: int | None = None
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the field `checks` of `approve --json`."""
+        concerns = list_warning_texts(self.notices)
+        return asdict(self) | {
+            "details": [*self.details, *concerns],
+            "notices": [notice.to_json() for notice in self.notices],
+            "concerns": concerns,
+            "has_repeated_persons": any(notice.code == "repeated-identifier" for notice in self.notices),
+        }
+
+
+def run_local_checks(member: Member, folder: Path, settings: FederationSettings) -> LocalChecks:
+    """Run every check that precedes an approval; `folder` is that of the client.toml."""
+    if settings.is_external:  # fedbucket sees neither the code nor the data
+        return LocalChecks(None, "unchecked", weights=_count_proposed_weights(member, settings))
+    task_path = None
+    if not settings.uses_sums:
+        with suppress(ConsentRefused):  # an approver's machine needs neither PyTorch nor the task
+            reviewed = installed_here(member).model_copy(update={"tasks": list_task_files(folder)})
+            task_path = task_file(folder, find_task(reviewed, settings))
+    table = find_table_name(member.client.settings, settings)
+    if table is None:  # the review refuses that
+        return LocalChecks(_check_task(member, settings), "unchecked")
+    client = member.client.settings.with_table(table)
+    with private_scratch(choose_download_scratch(client)) as cache:
+        checks = _check_data(client, folder, settings, task_path, cache)
+        if settings.uses_sums:
+            preflight = None
+        elif task_path is None:
+            preflight = Preflight(
+                "not run", ["the task, or PyTorch, is not installed on this machine (only tasks/ is tried)"]
+            )
+        elif checks.data in {"unfit", "unreadable"}:
+            preflight = Preflight("not run", ["it needs data that can be read and that fit"])
+        else:
+            preflight = run_preflight(client, folder, settings, task_path, cache, is_table_judged=True)
+        is_read = checks.data in {"fits", "unchecked"}
+        repeats = _warn_of_repeats(client, folder, settings, cache) if is_read else []
+        is_in_cloud = checks.data == "fits" and is_deployed(member, settings.name)
+        limits = _warn_of_functions(client_source(folder, client, cache), settings) if is_in_cloud else []
+    details = [*checks.details, *(preflight.describe() if preflight else ())]
+    notices = [*checks.notices, *repeats, *limits, *(_list_task_notices(preflight) if preflight else ())]
+    weights = _count_proposed_weights(member, settings)
+    if weights is None and preflight and preflight.outcome == "passed":
+        weights = _count_task_weights(settings, task_path)
+    return replace(
+        checks,
+        task_problem=_check_task(member, settings),
+        details=[place_headings(detail, table) for detail in details],
+        preflight=preflight.outcome if preflight else None,
+        notices=[replace(notice, detail=place_headings(notice.detail, table)) for notice in notices],
+        weights=weights,
+    )
+
+
+def _count_task_weights(settings: FederationSettings, task: Path | None) -> int | None:
+    if settings.guarantee is None:
+        return None
+    with redirect_stdout(sys.stderr):  # what a task prints would corrupt --json
+        return sum(tensor.count for tensor in layout_of(first_model(task, settings)).floating)
+
+
+def _count_proposed_weights(member: Member, settings: FederationSettings) -> int | None:
+    if settings.uses_sums or is_deployed(member, settings.name):  # its approvers cannot read the parent bucket
+        return None
+    with suppress(FedbucketError):
+        return count_initial_weights(member.open_parent(settings.name), settings)
+    return None
+
+
+def _check_task(member: Member, settings: FederationSettings) -> str | None:
+    membership = member.membership(settings.name)
+    installed = read_installed(member.state, membership.name)
+    if installed is None and membership.relayed and not settings.uses_sums:
+        return "the function has not yet recorded which tasks it has: wait for its next sweep"
+    try:
+        find_task(installed or installed_here(member), settings)
+    except ConsentRefused as error:
+        return str(error)
+    return None
+
+
+def _check_data(
+    client: ClientSettings, folder: Path, settings: FederationSettings, task_path: Path | None, cache: Path
+) -> LocalChecks:
+    """Return the checks of the data alone."""
+    access = check_data(client, folder)
+    if access.came == "empty":
+        return _refuse("unfit", f"{client.data} is empty")
+    if access.sound is False or (access.sound is None and settings.table is not None):
+        return _refuse("unreadable", access.came if access.sound is False else f"{client.data}: no such file or bucket")
+    if settings.table is None:
+        return LocalChecks(None, "unchecked")
+    try:
+        key = preview_holdout_key(settings, client)
+        source = client_source(folder, client, cache)
+        size = judge_size(source, settings, client)
+        has_code = task_path is not None or settings.uses_sums
+        site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task_path) if has_code else None
+        judge = judge_table if settings.guarantee else assess
+        fitness = judge(source, settings.table, holdout_key=key)
+        found = check_table(fitness, client, settings, site, size)
+        _require_declared_person(client, settings.table, source)
+    except (StoreError, OSError) as error:
+        return _refuse("unreadable", str(error))
+    except FedbucketError as error:
+        return _refuse("unfit", str(error))
+    details = [*describe_counts(found, client.data), NOT_NOISED]
+    if task_path is None and not settings.uses_sums:
+        details.append("not checked without PyTorch and the task: whether each row is encoded by itself")
+    problems = [Notice("data-unfit", _UNFIT, " ".join(map(full_stop, found.problems)))] if not found.fits else []
+    notices = [*problems, *filter(None, [found.row_dependence]), *found.notices]
+    return LocalChecks(None, "fits" if found.fits else "unfit", details, notices=notices)
+
+
+def _refuse(verdict: DataVerdict, reason: str) -> LocalChecks:
+    if verdict == "unfit":
+        return LocalChecks(None, verdict, notices=[Notice("data-unfit", _UNFIT, reason)])
+    notice = Notice("data-unchecked", "The local data were not checked: they cannot be read from here.", reason)
+    return LocalChecks(None, verdict, notices=[notice])
+
+
+def _list_task_notices(preflight: Preflight) -> Sequence[Notice]:
+    if preflight.notices or preflight.outcome == "passed":
+        return preflight.notices
+    reason = "; ".join(preflight.messages)
+    if preflight.outcome == "refused":
+        return [Notice("data-unfit", "The task failed its trial on the local data.", reason)]
+    return [Notice("data-unchecked", "The task was not tried on the local data.", sentence(reason))]
+
+
+def _warn_of_functions(source: str, settings: FederationSettings) -> list[Notice]:
+    """Return a notice for a table that only a job can read. An approver cannot see which of the two is deployed."""
+    table = settings.table
+    if table is None or not needs_streaming(source, table):
+        return []
+    most = count_rows_in_memory(len(table.read_columns))
+    if count_rows(source) <= most:
+        return []
+    detail = f"A function holds at most {most:,} rows of this study's columns."
+    remedy = "Unless your client already runs as a job, deploy one with `fedbucket join --job IMAGE`."
+    return [Notice("in-memory", "The table is too large for a cloud function.", detail, remedy)]
+
+
+def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationSettings, cache: Path) -> list[Notice]:
+    """Return a notice for each identifier that several of the protected rows or persons share."""
+    guarantee, table = settings.guarantee, settings.table
+    if guarantee is None or guarantee.unit == "client":
+        return []
+    person = table.person if table is not None and settings.protects_persons else None
+    try:
+        repeats = find_repeats(client_source(folder, client, cache), person, table.read_columns if table else ())
+    except (FedbucketError, OSError):  # a custom task's data need be no table
+        return []
+    unit, units = (f"one value of {person!r}", "of them") if person else ("one row", "rows")
+    return [
+        Notice(
+            "repeated-identifier",
+            f"ε protects {unit}, but several have the same {repeat.column!r}.",
+            f"Up to {repeat.most_units} {units} share one, and are protected far less together.",
+            "If it identifies a person, ask for a study with that person column.",
+        )
+        for repeat in repeats
+    ]
+
+
+def _require_declared_person(client: ClientSettings, table: Table, source: str) -> None:
+    """Raise ConsentRefused if the header has both the study's person column and the declared one, spelled alike."""
+    if table.version == 1 or table.person is None or client.person is None:
+        return
+    names, declared = read_names(source), declaration_of(source)
+    (named,), (own,) = (locate_columns(names, [each], declared).values() for each in (table.person, client.person))
+    if named and own and named != own:
+        raise ConsentRefused(f"the study identifies a person by {table.person!r}, and this table by {client.person!r}")

@@ -1,0 +1,83 @@
+"""What a person is asked before a decision counts. A terminal and a browser ask the same questions."""
+
+import re
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Literal
+
+from fedbucket.client.consortium.member import Member
+from fedbucket.protocol.errors import ConsentRefused, FedbucketError
+from fedbucket.protocol.public import read_settings
+from fedbucket.studies.approve.review import Review
+
+Topic = Literal["unchecked-data", "partial", "no-privacy"]
+
+ASK_FOR_BUDGET = "Total ε to grant for this unit, over all studies"
+ASK_FOR_FINGERPRINT = (
+    "The member list is new. Ask the other members, not the parent, for the fingerprint that `fedbucket approve "
+    "--show` prints for them"
+)
+ASK_TO_REQUIRE_PRIVACY = (
+    "Accept only studies with differential privacy? Then one without it cannot be approved by mistake"
+)
+ASK_FOR_MIN_ROWS = (
+    "In a study without differential privacy, how many persons must each group have at least? You then refuse a study "
+    "with a smaller one. 0 sets no minimum"
+)
+
+
+@dataclass(frozen=True)
+class Question:
+    """A question that must be answered with yes."""
+
+    topic: Topic
+    text: str
+
+
+def list_questions(review: Review) -> list[Question]:
+    """Return what an approver must confirm separately, before the decision itself."""
+    questions = []
+    if review.checks is not None and review.checks.data == "unreadable":
+        text = "The data cannot be read from here. Approve without checking them?"
+        questions.append(Question("unchecked-data", text))
+    rounds = review.affordable_rounds
+    if rounds is not None and review.approval is None:  # a confirmed table does not change the approved rounds
+        text = f"The budget pays for only {rounds} of {review.settings.total_rounds} rounds. Approve those?"
+        questions.append(Question("partial", text))
+    if review.settings.guarantee is None:
+        text = "Accept that this study has no differential privacy?"
+        questions.append(Question("no-privacy", text))
+    return questions
+
+
+def ask_to_decide(study: str, *, is_approval: bool) -> str:
+    """Return the last question of an approval or a refusal."""
+    return f"{'Approve' if is_approval else 'Decline'} {study}?"
+
+
+def ask_to_confirm_table(study: str) -> str:
+    """Return the question that precedes the confirmation of a changed table."""
+    return f"Let the approval of {study} hold for this table?"
+
+
+def ask_to_withdraw(member: Member, study: str) -> str:
+    """Return the question that precedes a withdrawal. It needs only the member's own copy of the settings."""
+    question = f"Withdraw {member.id} from {study}? It cannot rejoin."
+    with suppress(FedbucketError, OSError):  # nothing may prevent a withdrawal
+        settings = read_settings(member.state, study)
+        if (quorum := settings.round.quorum) >= len(settings.roster):
+            return f"{question} This ends the study for all members: its quorum of {quorum} needs {member.id}."
+    return f"{question} If too few remain for the quorum, this ends the study for all members."
+
+
+def check_fingerprint(review: Review, given: str | None) -> None:
+    """Raise ConsentRefused if the fingerprint differs from the member list's, or is needed and missing."""
+    assert review.members is not None, "a missing list is a refusal"
+    if given is None:
+        if review.needs_fingerprint:
+            raise ConsentRefused(f"nothing was recorded. {ASK_FOR_FINGERPRINT}, and pass it with --fingerprint")
+    elif re.sub(r"[\s-]", "", given).lower() != review.members.fingerprint.replace("-", ""):
+        raise ConsentRefused(
+            f"nothing was recorded: the member list here has the fingerprint {review.members.fingerprint}, not "
+            f"{given!r}. Unless that is a typo, members were shown different lists: use --decline members"
+        )

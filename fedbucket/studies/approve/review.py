@@ -1,0 +1,277 @@
+"""What a person needs to know to decide on a study, and recording that decision."""
+
+import os
+from dataclasses import dataclass, field
+from itertools import takewhile
+
+from fedbucket.client.consortium.approvals import (
+    Approval,
+    Revocation,
+    check_mechanism,
+    check_members,
+    find_approval,
+    list_approvals,
+)
+from fedbucket.client.consortium.budgets import (
+    Cost,
+    compute_total_epsilon,
+    dataset_for,
+    estimate_cost,
+    free_reservations,
+    is_same_unit,
+)
+from fedbucket.client.consortium.deciding import record_approval, record_table_change
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.uncharged import describe_uncharged
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.table_choice import describe_other_person, select_table
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import DeclineCode, Members, read_members
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.errors import ConsentRefused, FedbucketError, LedgerError, UpgradeNeeded
+from fedbucket.protocol.privacy.promise import TotalEpsilon, state_total_epsilon
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import Budget, FederationSettings
+from fedbucket.protocol.versions import require_version
+from fedbucket.studies.approve.local_checks import LocalChecks
+from fedbucket.studies.budget.balances import Balance, list_grants, list_studies_without_dp, read_balances
+from fedbucket.studies.budget.restoration import find_uncharged
+from fedbucket.studies.members.member_access import has_finished, is_deployed, read_own_decision
+from fedbucket.studies.members.table_review import TableReview, review_table
+
+
+@dataclass(frozen=True)
+class Payment:
+    """The ledger that would pay for a study.
+
+    Attributes:
+        is_other: whether it is a separate ledger, for another unit than that of the budget in client.toml.
+        is_new: whether the approval would open it.
+    """
+
+    dataset: str
+    budget: Budget
+    cost: Cost
+    is_other: bool
+    is_new: bool
+
+
+@dataclass(frozen=True)
+class Review:
+    """A study as one member sees it.
+
+    Attributes:
+        members: the list that the study names; None if it is missing.
+        confirmed: the list that a person here confirmed last.
+        previous: the study that was approved here last.
+        checks: None if they were not run.
+        payment: None without differential privacy, or without a budget for the study's unit.
+        refusals: why it cannot be approved, whatever the flags.
+        decision: as `read_own_decision` returns it.
+        without_dp: the studies that have used the member's data without differential privacy.
+        is_deployed: whether functions or a job answer the rounds. They may not delete from private state.
+        table: which of the member's tables answers.
+        total: the ε of the study's own charges, at the δ of the budget; None without differential privacy.
+    """
+
+    client: str
+    parent: str
+    settings: FederationSettings
+    members: Members | None
+    confirmed: Members | None
+    previous: FederationSettings | None
+    checks: LocalChecks | None
+    balances: list[Balance]
+    payment: Payment | None
+    refusals: list[str]
+    approval: Approval | None
+    decision: str
+    has_finished: bool
+    revocation: Revocation | None = None
+    without_dp: tuple[str, ...] = ()
+    is_deployed: bool = False
+    table: TableReview = field(default_factory=lambda: TableReview(None, None))
+    total: TotalEpsilon | None = None
+
+    @property
+    def needs_fingerprint(self) -> bool:
+        """Whether the member list differs from the last one confirmed."""
+        return self.members is None or self.confirmed is None or self.members.sha256 != self.confirmed.sha256
+
+    @property
+    def needs_budget(self) -> bool:
+        """Whether the study protects a unit for which nobody has granted a budget."""
+        return self.settings.guarantee is not None and self.payment is None and self.table.current is not None
+
+    @property
+    def affordable_rounds(self) -> int | None:
+        """How many rounds the budget pays for, if that is fewer than all."""
+        rounds = self.payment.cost.affordable_rounds if self.payment else None
+        return rounds if rounds != self.settings.total_rounds else None
+
+
+def review_study(
+    member: Member, settings: FederationSettings, checks: LocalChecks | None, other_epsilon: float | None = None
+) -> Review:
+    """Return the review of a study whose copies are in private state.
+
+    Args:
+        other_epsilon: a budget to grant for the study's unit, if that is not the unit of client.toml.
+
+    Raises:
+        LedgerError: a ledger is missing or damaged.
+    """
+    assert settings.study is not None, "only a study is approved"
+    membership = member.membership(settings.name)
+    free_reservations(member)
+    earlier = takewhile(lambda each: each.federation != settings.name, list_approvals(member, membership.name))
+    last = next((each for each in reversed(list(earlier)) if each.answer == "ready"), None)
+    members = read_members(member.state, membership.name, settings.study.members_sha256)
+    grants = list_grants(member)
+    table = review_table(member, settings, with_query=checks is not None and checks.data != "unreadable")
+    payment = _plan_payment(member, settings, grants, other_epsilon) if table.current else None
+    return Review(
+        client=member.id,
+        parent=membership.parent,
+        settings=settings,
+        members=members,
+        confirmed=last.members if last else None,
+        previous=read_settings(member.state, last.federation) if last else None,
+        checks=checks,
+        balances=read_balances(member),
+        payment=payment,
+        refusals=_list_refusals(member, settings, members, checks, payment),
+        approval=find_approval(member, settings.name),
+        decision=read_own_decision(member, settings.name),
+        has_finished=has_finished(member, settings.name),
+        revocation=find(member.approvals, str(keys.Revocation(settings.name)), Revocation),
+        without_dp=tuple(list_studies_without_dp(member)),
+        is_deployed=is_deployed(member, settings.name),
+        table=table,
+        total=_compute_total(member, settings, payment),
+    )
+
+
+def approve_study(member: Member, review: Review, approver: str, lifetime: int) -> Approval:
+    """Open the paying ledger if it is new, reserve the affordable rounds, and store an approval for `lifetime` s."""
+    settings, payment = review.settings, review.payment
+    assert settings.study is not None, "only a study is approved"
+    _open_new_ledger(member, payment)
+    now = int(member.clock())
+    approval = Approval(
+        federation=settings.name,
+        client=member.id,
+        settings_sha256=settings.sha256,
+        answer="ready",
+        members=review.members,
+        task_sha256=settings.study.task_sha256,
+        rounds=review.affordable_rounds,
+        other_budget=payment.budget if payment and payment.is_other else None,
+        approver=approver,
+        decided_at=now,
+        expires_at=now + lifetime,
+    )
+    record_approval(member, settings, approval, review.table.current)
+    return approval
+
+
+def confirm_reviewed_table(member: Member, review: Review, approver: str) -> None:
+    """Let the study's approval hold for the reviewed table; raises as `record_table_change` does."""
+    assert review.table.current is not None, "a missing table is a refusal"
+    _open_new_ledger(member, review.payment)
+    record_table_change(member, review.settings, review.table.current, approver)
+
+
+def _open_new_ledger(member: Member, payment: Payment | None) -> None:
+    if payment is not None and payment.is_new:
+        Ledger(member.state, payment.dataset).open(payment.budget.unit, payment.budget.adjacency, os.urandom(32))
+
+
+def decline_study(
+    member: Member, settings: FederationSettings, code: DeclineCode, approver: str, lifetime: int
+) -> Approval:
+    """Store a refusal. The parent learns only its code."""
+    refusal = build_refusal(member, settings.name, settings.sha256, code, approver, lifetime)
+    record_approval(member, settings, refusal)
+    return refusal
+
+
+def build_refusal(
+    member: Member, study: str, settings_sha256: str, code: DeclineCode, approver: str, lifetime: int
+) -> Approval:
+    """Return the record of a refusal."""
+    now = int(member.clock())
+    return Approval(
+        federation=study,
+        client=member.id,
+        settings_sha256=settings_sha256,
+        answer=code,
+        approver=approver,
+        decided_at=now,
+        expires_at=now + lifetime,  # once it has expired, the parent is also told of a departure
+    )
+
+
+def _compute_total(member: Member, settings: FederationSettings, payment: Payment | None) -> TotalEpsilon | None:
+    budget = payment.budget if payment else member.client.settings.budget
+    if settings.guarantee is None or budget is None or settings.entry(member.id) is None:
+        return state_total_epsilon(settings)
+    return compute_total_epsilon(member.id, settings, budget.delta)
+
+
+def _plan_payment(
+    member: Member, settings: FederationSettings, grants: dict[str, Budget], other_epsilon: float | None
+) -> Payment | None:
+    client, guarantee = select_table(member.client.settings, settings), settings.guarantee
+    is_other = guarantee is not None and not is_same_unit(client.budget, guarantee)
+    if other_epsilon is not None and not is_other:
+        reason = "is paid from the [budget] of client.toml" if guarantee else "has no differential privacy"
+        raise FedbucketError(f"--other-budget does not apply: {settings.name} {reason}")
+    if guarantee is None:
+        return None
+    dataset = dataset_for(client, guarantee)
+    budget = grants.get(dataset)
+    if other_epsilon is not None:  # δ is the client's own choice where it has made one
+        delta = (budget or client.budget or guarantee).delta
+        budget = Budget(unit=guarantee.unit, adjacency=guarantee.adjacency, epsilon=other_epsilon, delta=delta)
+    if budget is None:
+        return None
+    is_new = dataset not in grants and not any(member.state.list(keys.ledger(dataset)))
+    cost = estimate_cost(None if is_new else Ledger(member.state, dataset), budget, member.id, settings)
+    return Payment(dataset, budget, cost, is_other, is_new)
+
+
+def _list_refusals(
+    member: Member,
+    settings: FederationSettings,
+    members: Members | None,
+    checks: LocalChecks | None,
+    payment: Payment | None,
+) -> list[str]:
+    from fedbucket.client.consortium.terms import study_settings  # needs the extra "secure"
+
+    refusals = []
+    try:
+        require_version(member.state, settings.name)
+        if members is None:
+            raise ConsentRefused("the member list that the study names was not published: ask the parent")
+        check_members(member, settings, members)
+        check_mechanism(member, settings)
+        if objection := describe_other_person(select_table(member.client.settings, settings), settings):
+            raise ConsentRefused(f"{objection}: use --decline data")
+        if payment is not None or settings.guarantee is None:
+            study_settings(member, settings, "", payment.budget if payment else None)
+    except (ConsentRefused, LedgerError, UpgradeNeeded) as error:
+        refusals.append(str(error))
+    if settings.guarantee is not None:
+        uncharged = find_uncharged(member, must_reach=member.membership(settings.name).name)
+        refusals += filter(None, [describe_uncharged(uncharged)])
+    if checks is not None and checks.task_problem:
+        refusals.append(checks.task_problem)
+    if checks is not None and checks.data == "unfit":
+        refusals.append("the local data do not fit: correct them (`fedbucket check` helps), or use --decline data")
+    if checks is not None and checks.preflight == "refused":
+        refusals.append("the task failed its preflight: `fedbucket check` prints why. Fix that, or use --decline task")
+    if payment is not None and not payment.cost.affordable_rounds:
+        refusals.append("the privacy budget cannot pay for a single round: raise it, or use --decline budget")
+    return refusals

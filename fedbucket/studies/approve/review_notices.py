@@ -1,0 +1,120 @@
+"""The notices of a review. The first screen, the console, the sheet and the JSON output all take them from here."""
+
+from collections.abc import Iterator
+
+from fedbucket.client.consortium.budgets import compute_total_epsilon
+from fedbucket.learners.results.rounding import round_epsilon
+from fedbucket.protocol.consortium.approved_rounds import count_rounds_for_model
+from fedbucket.protocol.notices import Notice, without_repeats
+from fedbucket.protocol.privacy.promise import TotalEpsilon
+from fedbucket.protocol.privacy.statement import SCRIPT_DUTIES
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.studies.approve.review import Review
+from fedbucket.studies.members.table_review import describe_changes
+from fedbucket.studies.propose.protection import list_weakenings
+from fedbucket.wording import some
+
+_NOT_IN_FUNCTIONS = Notice(
+    "task-requirements",
+    "Our functions do not train this study.",
+    "Our script needs their identity to reach the buckets.",
+)
+
+
+def list_review_notices(review: Review) -> tuple[Notice, ...]:
+    """Return the notices of the study's settings, of this member's position, and of its data."""
+    weights = review.checks.weights if review.checks else None
+    return without_repeats(
+        [
+            *list_study_notices(review.settings, total=review.total, weights=weights),
+            *warn_of_custom_code(review.settings),
+            *([_NOT_IN_FUNCTIONS] if review.settings.is_external and review.is_deployed else []),
+            *_list_table_notices(review),
+            *_list_budget_notices(review),
+            *_list_changes(review),
+            *(review.checks.notices if review.checks else ()),
+        ]
+    )
+
+
+def warn_of_custom_code(settings: FederationSettings) -> list[Notice]:
+    """Return the notice of a study that runs a custom task, or each member's own script."""
+    if settings.is_external:
+        duties = "Our script must answer every round, and use only this table."
+        if settings.protects_examples:
+            duties += f" {SCRIPT_DUTIES}."
+        return [Notice("custom-code", "Each member runs its own code.", duties)]
+    if settings.study is None or settings.study.task_sha256 is None:
+        return []
+    remedy = f"Have it reviewed: its SHA-256 starts with {settings.study.task_sha256[:12]}."
+    return [Notice("custom-code", "Custom code runs on our data.", remedy=remedy)]
+
+
+def describe_member_changes(review: Review, most: int) -> str:
+    """Return how the member list differs from the last confirmed one, with `most` names per change; empty if not."""
+    if review.members is None or review.confirmed is None:
+        return ""
+    now, before = review.members.signing_keys, review.confirmed.signing_keys
+    groups = {
+        "joined": [client for client in now if client not in before],
+        "left": [client for client in before if client not in now],
+        "another signing key": [client for client in now if before.get(client, now[client]) != now[client]],
+    }
+    return "; ".join(f"{change}: {some(names, most)}" for change, names in groups.items() if names)
+
+
+def _list_table_notices(review: Review) -> Iterator[Notice]:
+    table, settings = review.table, review.settings
+    if table.current is None:
+        yield Notice("table-missing", f"The study asks for the table {table.label!r}, which is not offered here.")
+    changed = describe_changes(table, settings.name)
+    if changed:
+        yield Notice("table-changed", changed)
+    person = table.person or (settings.table.person if settings.table else None)
+    if person and settings.guarantee is not None and settings.guarantee.unit == "example":
+        yield Notice("repeated-identifier", f"ε protects one row, although a person ({person!r}) may have several.")
+
+
+def _list_budget_notices(review: Review) -> Iterator[Notice]:
+    settings, guarantee = review.settings, review.settings.guarantee
+    if review.needs_budget and guarantee is not None:
+        yield Notice(
+            "no-budget", f"There is no budget for this study's unit (one {guarantee.unit}, {guarantee.adjacency})."
+        )
+    if review.affordable_rounds is not None and not review.has_finished:
+        yield Notice(
+            "partial-budget",
+            f"The budget pays for only {review.affordable_rounds} of {settings.total_rounds} rounds.",
+            f"{review.client} would skip the rest, and the other parties are told. The study does not start "
+            f"unless a quorum approves the first {count_rounds_for_model(settings)}.",
+        )
+
+
+def _list_changes(review: Review) -> Iterator[Notice]:
+    if review.needs_fingerprint and review.members is not None and review.approval is None:
+        members = list(review.members.signing_keys)
+        changes = describe_member_changes(review, most=len(members)) or some(members)
+        yield Notice("new-members", f"The member list is new ({changes}).")
+    weakenings = _list_charged_weakenings(review)
+    if weakenings and review.previous is not None:
+        yield Notice("weaker-protection", f"Weaker protection than in {review.previous.name}: {'; '.join(weakenings)}.")
+
+
+def _list_charged_weakenings(review: Review) -> list[str]:
+    """Return how the study protects less than the last approved one, with each ε as the ledger charges it."""
+    previous = review.previous
+    weakenings = list_weakenings(previous, review.settings) if previous else []
+    if not weakenings or previous is None or previous.guarantee is None or review.total is None:
+        return weakenings
+    before = compute_total_epsilon(review.client, previous, review.total.delta)
+    earlier, later = _as_charged(previous, before), _as_charged(review.settings, review.total)
+    weakenings = list_weakenings(earlier, later)
+    if earlier.guarantee and later.guarantee and earlier.guarantee.in_words == later.guarantee.in_words:
+        return [each.replace(f" ({later.guarantee.in_words})", "") for each in weakenings]  # the cost states these
+    return weakenings
+
+
+def _as_charged(settings: FederationSettings, total: TotalEpsilon) -> FederationSettings:
+    privacy = settings.privacy.model_copy(update={"epsilon": round_epsilon(total.epsilon), "delta": total.delta})
+    return settings.model_copy(update={"privacy": privacy})

@@ -1,0 +1,75 @@
+"""The printable sheet of a review, for a data protection officer: one page, and an annex with every setting."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from fedbucket._version import __version__
+from fedbucket.files import replacing
+from fedbucket.protocol.notices import FOLDED_ON_SHEET, Notice, without_repeats
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.studies.approve.review import Review
+from fedbucket.studies.approve.review_notices import list_review_notices, warn_of_custom_code
+from fedbucket.studies.approve.review_text import describe_decision, format_time, list_sections
+from fedbucket.studies.approve.study_text import describe_coordinator, describe_study
+
+_POINTS = {2700: 9.5, 3700: 8.5}  # the largest type that fits so many characters on A4 or Letter
+_SMALLEST_POINTS = 7.5
+_ANNEX = ("Columns", "Settings", "Labels")
+_DRAFT = Notice(
+    "draft",
+    "This study has not been proposed.",
+    "Its clients, quorum and secure aggregation are chosen then, and each member gets a final sheet with its own "
+    "budget.",
+)
+Sections = Mapping[str, Sequence[str | Notice]]
+
+
+def write_sheet(path: Path, review: Review, now: float) -> None:
+    """Write the sheet as one HTML file. It has every notice, but nothing that was counted in the local data."""
+    refusals = [Notice("refusal", f"It cannot be approved: {refusal}") for refusal in review.refusals]
+    sections: Sections = {
+        "Warnings": without_repeats(map(_without_findings, list_review_notices(review))),
+        **list_sections(review, brief=True),
+        "Decision": [describe_decision(review), *(refusals if review.approval is None else ())],
+    }
+    _write(path, review.settings, review.client, sections, now)
+
+
+def write_draft_sheet(
+    path: Path, draft: FederationSettings, purpose: str | None, coordinator: str | None, now: float
+) -> None:
+    """Write the sheet of a study that is not proposed yet, for an ethics board. It needs no member and no data."""
+    sections: Sections = {
+        "Draft": [_DRAFT],
+        "Warnings": [*list_study_notices(draft), *warn_of_custom_code(draft)],
+        "Purpose": [f"“{purpose}”" if purpose else "Not stated."],
+        "Parties": [f"{describe_coordinator(coordinator)} It receives the updates. Every member can read the models."],
+        **describe_study(draft, brief=True),
+    }
+    _write(path, draft, None, sections, now)
+
+
+def _without_findings(notice: Notice) -> Notice:
+    return replace(notice, detail="") if notice.code in FOLDED_ON_SHEET else notice
+
+
+def _write(path: Path, settings: FederationSettings, client: str | None, sections: Sections, now: float) -> None:
+    from fedbucket.reports.render.html import fill  # imports Jinja
+
+    length = sum(len(str(paragraph)) for paragraphs in sections.values() for paragraph in paragraphs)
+    complete = describe_study(settings, brief=False)
+    page = fill(
+        "approval.html",
+        study=settings.name,
+        client=client,
+        sections={heading: paragraphs for heading, paragraphs in sections.items() if paragraphs},
+        annex={heading: complete[heading] for heading in _ANNEX if complete[heading]},
+        points=next((points for most, points in _POINTS.items() if length <= most), _SMALLEST_POINTS),
+        digest=settings.sha256,
+        written=format_time(now),
+        version=__version__,
+    )
+    with replacing(path) as draft:
+        draft.write_text(page, encoding="utf-8")

@@ -1,0 +1,220 @@
+"""The first screen of a review, which a person reads in a minute. `review_text` has everything else.
+
+Only the purpose and the organisation's name are the coordinator's words. All other lines come from the settings, with
+the columns' own names: a label, a unit or a noun could describe another study than the one that runs.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple
+
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.results.rounding import format_percent, format_spent
+from fedbucket.protocol.notices import Notice, list_warning_texts, without_repeats
+from fedbucket.protocol.privacy.promise import TotalEpsilon, state_total_epsilon
+from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.settings.client import DEFAULT_TABLE
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.studies.approve.review import Payment, Review
+from fedbucket.studies.approve.review_notices import list_review_notices, warn_of_custom_code
+from fedbucket.studies.budget.balances import Balance
+from fedbucket.studies.budget.budget_text import describe_total_epsilon, format_left
+from fedbucket.wording import count, full_stop, some
+
+ASKED, TABLE, LEAVES, COSTS, FIT = "Asked", "Table", "Leaves us", "Costs", "Data fit"
+_PURPOSE_WORDS, _NAME_WORDS = 16, 6
+_NAMED_COLUMNS = 30
+_WITHOUT_DP = ("no-privacy", "reconstruction")
+_SITE_EFFECTS = ("site-effects", "noised-site-effects")
+_LETTERS_PER_WORD = 12  # bounds a text that has no spaces
+
+
+class Line(NamedTuple):
+    """A statement whose start is emphasised, with remarks in smaller type."""
+
+    key: str
+    rest: str = ""
+    notes: tuple[str, ...] = ()
+    tone: Literal["plain", "good", "warn", "exact"] = "plain"
+
+    def __str__(self) -> str:
+        return " ".join([self.key + self.rest, *self.notes])
+
+
+@dataclass(frozen=True)
+class Summary:
+    """What decides on a study.
+
+    Attributes:
+        kind: such as "Baseline table".
+        purpose, coordinator: the coordinator's words, shortened and in quotation marks.
+        notices: all of them, whole. No limit on length applies.
+        facts: by heading.
+    """
+
+    kind: str
+    purpose: str
+    coordinator: str | None
+    notices: tuple[Notice, ...]
+    facts: dict[str, Line]
+
+    @property
+    def danger(self) -> Notice | None:
+        """The notice of a study without differential privacy, which comes before all else."""
+        return next((notice for notice in self.notices if notice.code in _WITHOUT_DP), None)
+
+    @property
+    def warnings(self) -> tuple[Notice, ...]:
+        """The other notices."""
+        return tuple(notice for notice in self.notices if notice != self.danger)
+
+
+def summarize_study(settings: FederationSettings, notices: Sequence[Notice] | None = None) -> Summary:
+    """Return the part that is the same for every member. `notices` default to those of the settings."""
+    if notices is None:
+        notices = list_study_notices(settings)
+    study = settings.study
+    assert study is not None, "only a study is reviewed"
+    return Summary(
+        kind=name_kind(settings),
+        purpose=f"“{shorten(study.purpose, _PURPOSE_WORDS)}”",
+        coordinator=study.coordinator and f"“{shorten(study.coordinator, _NAME_WORDS)}”",
+        notices=without_repeats([*notices, *warn_of_custom_code(settings)]),
+        facts={
+            ASKED: _describe_question(settings),
+            TABLE: Line(study.table or "Each member's default table", _count_columns(settings)),
+            LEAVES: _describe_updates(settings),
+            COSTS: _describe_guarantee(settings, state_total_epsilon(settings)),
+        },
+    )
+
+
+def summarize_review(review: Review) -> Summary:
+    """Return the summary for one member. It may quote what was found in the data, so it is not for the sheet."""
+    common = summarize_study(review.settings, list_review_notices(review))
+    facts = common.facts | {TABLE: _describe_table(review), COSTS: _describe_guarantee(review.settings, review.total)}
+    if review.payment is not None:
+        facts[COSTS] = _describe_cost(review, review.payment, str(facts[COSTS]))
+    if review.checks is not None and review.table.current is not None:
+        facts[FIT] = _describe_fit(review)
+    return replace(common, facts=facts)
+
+
+def name_kind(settings: FederationSettings) -> str:
+    """Return what a study's result is called, such as "Odds ratios"."""
+    return kind_of(settings).present({}).title
+
+
+def shorten(text: str, most_words: int) -> str:
+    """Return a text on one line, with an ellipsis after so many words."""
+    words = text.split()
+    kept = " ".join(words[:most_words])[: most_words * _LETTERS_PER_WORD]
+    return kept if kept == " ".join(words) else f"{kept}…"
+
+
+def _describe_question(settings: FederationSettings) -> Line:
+    question, table = full_stop(kind_of(settings).describe().model), settings.table
+    if table is None:
+        return Line("", question, ("The code decides what is read.",))
+    notes = list(_name_columns(table))
+    if table.include:
+        notes.append(f"Only rows where {describe_criteria(table.include)}.")
+    return Line("", question, tuple(notes))
+
+
+def _name_columns(table: Table) -> Iterator[str]:
+    if table.entry.is_descriptive:
+        roles = {"Columns": sorted(table.columns)}
+    else:
+        others = table.columns.keys() - {table.target, *table.inputs, *table.include}
+        roles = {"Inputs": table.inputs, "Also read": sorted(others)}
+    for role, names in roles.items():
+        if names:
+            yield f"{role}: {some([repr(name) for name in names], _NAMED_COLUMNS)}."
+    if table.person is not None:
+        yield f"Person column: {table.person!r}."
+
+
+def _count_columns(settings: FederationSettings) -> str:
+    return f", {count(len(settings.table.read_columns), 'column')}" if settings.table else ""
+
+
+def _describe_updates(settings: FederationSettings) -> Line:
+    rounds = settings.total_rounds
+    times = {1: "once", 2: "twice"}.get(rounds, f"{rounds} times")
+    notes = (f"The coordinator sees {_describe_visible_updates(settings)}.",)
+    if settings.guarantee is None:
+        key = "Exact sums" if settings.uses_sums else "Model updates without noise"
+        return Line(key, f", {times}.", notes, "exact")
+    key = "Sums with noise" if settings.uses_sums else "Model updates with noise"
+    return Line(key, f", {times}. No rows.", notes)
+
+
+def _describe_visible_updates(settings: FederationSettings) -> str:
+    if settings.secure_aggregation is None:
+        return "ours separately"
+    if any(notice.code in _SITE_EFFECTS for notice in kind_of(settings).describe().notices):
+        return "their total over members, which shows our own outcome rate"
+    return "only their total over members"
+
+
+def _describe_guarantee(settings: FederationSettings, total: TotalEpsilon | None) -> Line:
+    guarantee = settings.guarantee
+    if guarantee is None or total is None:
+        return Line(
+            "Unlimited privacy loss.", " No budget covers this study, so the ledger's ε no longer holds.", tone="exact"
+        )
+    return Line(describe_total_epsilon(total, guarantee), ".")
+
+
+def _describe_table(review: Review) -> Line:
+    table = review.table.current if review.table.changes else review.table.approved or review.table.current
+    if table is None:
+        return Line(f"{review.table.label!r} is not offered here.", tone="warn")
+    columns = _count_columns(review.settings)
+    if table.name == DEFAULT_TABLE:
+        return Line(table.source, columns)
+    return Line(table.name, f" ({table.source}){columns}")
+
+
+def _describe_cost(review: Review, payment: Payment, guarantee: str) -> Line:
+    cost = payment.cost
+    balance = next((each for each in review.balances if each.dataset == payment.dataset), None)
+    notes = (guarantee, *(_list_caveats(balance) if balance else ()))
+    budget = "the budget"
+    if payment.is_other or len(review.balances) > 1 or review.settings.is_external:
+        budget += f" of {balance.title if balance else repr(payment.dataset)}"
+    if cost.share is None or cost.share_after is None:
+        key = f"The total rises to ε = {format_spent(cost.after)}"
+        return Line(key, f" from {format_spent(cost.committed)}; {budget} is {payment.budget.epsilon:g}.", notes)
+    left = "more than is left" if cost.after > payment.budget.epsilon else f"leaving {format_left(cost.share_after)}"
+    return Line(f"{format_percent(cost.share)} of {budget}", f", {left}.", notes)
+
+
+def _list_caveats(balance: Balance) -> Iterator[str]:
+    if balance.without_dp:
+        yield f"No overall guarantee: {some(balance.without_dp)} had no differential privacy."
+    if balance.open_metrics:
+        yield f"The total leaves out the metrics that {some(balance.open_metrics)} shared without noise."
+    if balance.true_bound is not None:
+        yield f"Outdated hold-out rules make the true total so far ε = {format_spent(balance.true_bound.epsilon)}."
+
+
+def _describe_fit(review: Review) -> Line:
+    checks = review.checks
+    assert checks is not None, "the caller has checked that"
+    if review.settings.is_external:
+        return Line("Not checked:", " only our own code reads them.")
+    if checks.data == "unfit":
+        return Line("No.", tone="warn")
+    if checks.data == "unreadable":
+        return Line("Not checked:", " they cannot be read from here.", tone="warn")
+    if checks.preflight == "refused":
+        return Line("No:", " the task failed its trial on them.", tone="warn")
+    if checks.data == "unchecked" and checks.preflight != "passed":
+        return Line("Not checked:", " the task could not be tried here.", tone="warn")
+    warnings = list_warning_texts(checks.notices)
+    if warnings:
+        return Line(f"Yes, with {count(len(warnings), 'warning')}.", tone="warn")
+    return Line("Yes.", " The task passed a trial on them." if checks.preflight == "passed" else "", tone="good")

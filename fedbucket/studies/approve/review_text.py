@@ -1,0 +1,196 @@
+"""A review in words. The terminal and the sheet for the data protection officer show the same sections."""
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Any
+
+from fedbucket.client.ledger.without_dp import describe_without_dp
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.results.rounding import format_percent
+from fedbucket.protocol.privacy.statement import privacy_statement
+from fedbucket.studies.approve.review import Review
+from fedbucket.studies.approve.review_notices import describe_member_changes, list_review_notices
+from fedbucket.studies.approve.study_text import SHEET_NAMES, describe_coordinator, describe_study
+from fedbucket.studies.budget.budget_text import describe_total_epsilon, format_left
+from fedbucket.studies.members.table_review import describe_table, table_json
+from fedbucket.studies.propose.changes import describe_changes, find_changes
+from fedbucket.studies.propose.protection import list_weakenings
+from fedbucket.wording import sentence, some
+
+_DATA = {
+    "fits": "The local data fit the study's schema.",
+    "unfit": "The local data do not fit the study.",
+    "unreadable": "The local data were not checked: they cannot be read from here.",
+    "unchecked": "The local data were not checked against a schema: a custom task has none.",
+}
+_OFFER_ANOTHER = (
+    "If the study is about another table, offer that: `fedbucket offer client.toml --table {name} --data PATH`."
+)
+_SHEET_CHANGES, _SHEET_VALUE = 6, 40  # changes and characters of a value that fit one page
+
+
+def list_sections(review: Review, brief: bool = False) -> dict[str, list[str]]:
+    """Return the paragraphs under each heading. They hold the parent's text, unescaped.
+
+    Args:
+        brief: shorten long lists to fit one page, and leave out what was found in the data.
+    """
+    settings = review.settings
+    assert settings.study is not None, "only a study is reviewed"
+    sections = {
+        "Purpose": [f"“{settings.study.purpose}” (the parent's words)"],
+        "Parties": list(_describe_parties(review, brief)),
+        **describe_study(settings, brief),
+        "Changes": _describe_changes(review, brief),
+        "Table": list(describe_table(review.table)),
+        "Data": _describe_data(review, brief),
+        "Budget": list(describe_budget(review)),
+    }
+    sections["Retention"] += _describe_working_files(review)
+    return {heading: lines for heading, lines in sections.items() if lines}
+
+
+def _describe_data(review: Review, brief: bool) -> list[str]:
+    checks = review.checks
+    if checks is None or review.table.current is None:
+        return []
+    if brief:
+        return [_DATA[checks.data]]
+    lines = [_DATA[checks.data], *checks.details]
+    if checks.data == "unfit":
+        lines.append(_OFFER_ANOTHER.format(name=review.table.label or "NAME"))
+        if review.table.label is None:
+            lines[-1] += " The parent then proposes the study again, with `start --table NAME`."
+    return lines
+
+
+def describe_budget(review: Review) -> Iterator[str]:
+    """Yield the balance of every ledger, and what the study would make of the one that pays."""
+    guarantee, payment = review.settings.guarantee, review.payment
+    for balance in review.balances:
+        yield f"Ledger {balance.title}: {balance}."
+    if not review.balances and (uncovered := describe_without_dp(review.without_dp)):
+        yield f"{sentence(uncovered)}."
+    if guarantee is None:
+        yield "No budget limits what this study reveals. The ledger only notes that it took place."
+        return
+    if payment is None:
+        return
+    if payment.is_other:
+        yield (
+            f"The {'new' if payment.is_new else 'separate'} ledger {payment.dataset!r} pays. The ε of different units "
+            "cannot be added up, although they may concern the same people."
+        )
+    if review.has_finished:
+        return
+    if review.total is not None:
+        yield f"The study alone is charged {describe_total_epsilon(review.total, guarantee)}."
+    yield (
+        f"Before this study: ε = {payment.cost.committed:.4g}, with other studies' reservations. After it: "
+        f"ε = {payment.cost.after:.4g} of {payment.budget.epsilon:g} ({payment.budget.in_words})."
+    )
+    if payment.cost.share is not None and payment.cost.share_after is not None:
+        yield (
+            f"The study takes {format_percent(payment.cost.share)} of that budget, and leaves "
+            f"{format_left(payment.cost.share_after)}. Shares add up, and ε values do not."
+        )
+
+
+def describe_decision(review: Review) -> str:
+    """Return who decided what, and when."""
+    if (approval := review.approval) is None:
+        return "Not decided."
+    when = f"by {approval.approver} on {format_time(approval.decided_at)}"
+    if approval.answer != "ready":
+        return f"{sentence(review.decision)} {when}."
+    part = f" for the first {approval.rounds} of {review.settings.total_rounds} rounds" if approval.rounds else ""
+    since = f" The approval has ended: {review.decision}." if review.decision != "approved" else ""
+    if (revocation := review.revocation) is not None:
+        since = f" Withdrawn by {revocation.approver} on {format_time(revocation.decided_at)}."
+    return f"Approved{part} {when}, valid until {format_time(approval.expires_at)}.{since}"
+
+
+def format_time(seconds: float) -> str:
+    """Return seconds since 1970 as a date and time in UTC."""
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def review_json(review: Review) -> dict[str, Any]:
+    """Return what `approve --json` prints."""
+    settings, payment, approval = review.settings, review.payment, review.approval
+    return {
+        "client": review.client,
+        "federation": settings.name,
+        "decision": review.decision,
+        "approval": approval.model_dump(mode="json", exclude={"members"}) if approval else None,
+        "refusals": review.refusals,
+        "fingerprint": review.members.fingerprint if review.members else None,
+        "needs_fingerprint": review.needs_fingerprint,
+        "members": list(review.members.signing_keys) if review.members else None,
+        "privacy_statement": str(privacy_statement(settings)),
+        "previous_study": review.previous.name if review.previous else None,
+        "changes": {path: {"before": old, "after": new} for path, (old, new) in _find_changes(review).items()},
+        "weaker_protection": list_weakenings(review.previous, settings) if review.previous else [],
+        "checks": review.checks.to_json() if review.checks else None,
+        "table": table_json(review.table),
+        "budgets": [balance.in_json for balance in review.balances],
+        "studies_without_dp": list(review.without_dp),
+        "warnings": list(kind_of(settings).describe().warnings),
+        "notices": [notice.to_json() for notice in list_review_notices(review)],
+        "charged": review.total and review.total._asdict(),
+        "working_files_deleted_by": "client prune" if review.is_deployed else "client run",
+        "cost": payment and {"dataset": payment.dataset, "budget": payment.budget.model_dump(), **asdict(payment.cost)},
+        "settings_sha256": settings.sha256,
+        "settings": settings.model_dump(mode="json"),
+    }
+
+
+def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
+    settings, members = review.settings, review.members
+    counted = "persons" if settings.protects_persons else "rows" if settings.table else "examples"
+    shown = sorted(settings.roster, key=lambda client: client != review.client)
+    clients = [f"{client} ({settings.declared(client).examples})" for client in shown]
+    most = SHEET_NAMES // 2 if brief else len(clients) + len(members.members if members else ())
+    yield f"Clients, with their declared {counted}: {some(clients, most)}."
+    coordinator = describe_coordinator(settings.study.coordinator if settings.study else None)
+    yield f"{coordinator} It receives the updates in {review.parent}. Every member can read the models."
+    if members is None:
+        return
+    if others := [client for client in members.signing_keys if settings.entry(client) is None]:
+        yield f"Members outside this study: {some(others, most)}."
+    if not review.needs_fingerprint:
+        yield f"Member list {members.fingerprint}: unchanged since it was confirmed."
+        return
+    changes = describe_member_changes(review, most)
+    status = "confirmed with this approval" if review.approval and review.approval.members else "not yet confirmed"
+    yield f"Member list {members.fingerprint}: {status}" + (f" ({changes})." if changes else ".")
+
+
+def _describe_working_files(review: Review) -> list[str]:
+    """Return when the member deletes what it derives from its rows; nothing for a study that stores none of that."""
+    table = review.settings.table
+    has_embeddings = table is not None and table.encoder is not None
+    if review.settings.uses_sums and not has_embeddings:
+        return []
+    files = "embeddings of its rows" if has_embeddings else "training checkpoints"
+    if review.is_deployed:
+        return [f"{review.client}'s function may not delete the {files}: run `fedbucket client prune` after the study."]
+    return [f"{review.client} deletes the {files} when the study or its approval ends."]
+
+
+def _describe_changes(review: Review, brief: bool) -> list[str]:
+    if (previous := review.previous) is None:
+        return [f"{review.client} has approved no earlier study of this consortium."]
+    changes = describe_changes(previous, review.settings, _SHEET_VALUE if brief else None)
+    if not changes:
+        return [f"Since {previous.name}: none."]
+    if not brief:
+        return [f"Since {previous.name}:", *map(str, changes)]
+    shown = " ".join(f"{change.sentence}." for change in changes[:_SHEET_CHANGES])
+    more = len(changes) - _SHEET_CHANGES
+    return [f"Since {previous.name}: {shown}" + (f" And {more} more." if more > 0 else "")]
+
+
+def _find_changes(review: Review) -> dict[str, tuple[Any, Any]]:
+    return find_changes(review.previous, review.settings) if review.previous else {}

@@ -1,0 +1,158 @@
+"""What a study's settings mean, in words. These sections are the same for every member, and for a draft."""
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from fedbucket.learners.kinds import kind_of
+from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_of_both_totals
+from fedbucket.protocol.privacy.statement import NO_PRIVACY, list_subjects, privacy_statement
+from fedbucket.protocol.settings import FederationSettings, Guarantee
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+from fedbucket.wording import some
+
+SHEET_NAMES = 30  # names that fit one page
+_LARGEST_FACTOR = 20  # the ε beyond which e^ε says nothing to a reader
+_UNITS = {"example": "one row", "person": "one person's rows", "client": "one organisation's data"}
+_ONLY_FOR_TASKS = ("train", "strategy", "stop", "metrics")
+
+
+def describe_study(settings: FederationSettings, brief: bool) -> dict[str, list[str]]:
+    """Return the paragraphs on the model, its columns, privacy and retention, by heading.
+
+    Args:
+        brief: shorten long lists to fit one page. Otherwise every setting that can affect an update is listed.
+    """
+    return {
+        "Model": list(_describe_model(settings)),
+        "Columns": list(_describe_columns(settings, brief)),
+        "Settings": [] if brief else list(_list_settings(settings)),
+        "Labels": [] if brief else list(_describe_labels(settings)),
+        "Privacy": list(_describe_privacy(settings)),
+        "Retention": list(_describe_retention(settings)),
+    }
+
+
+def describe_coordinator(organisation: str | None) -> str:
+    """Return who coordinates, in the parent's own words."""
+    if organisation is None:
+        return "The coordinating organisation (the parent) has not given its name: ask for it."
+    return f"Coordinating organisation (the parent): “{organisation}”."
+
+
+def _describe_model(settings: FederationSettings) -> Iterator[str]:
+    digest = settings.study.task_sha256 if settings.study else None
+    model = kind_of(settings).describe().model
+    quorum = f"{settings.round.quorum} of {len(settings.client)} clients"
+    yield f"{model}. Rounds: {settings.total_rounds}. Quorum: {quorum}."
+    if digest:
+        yield f"It runs the custom task with SHA-256 {digest}."
+    elif settings.is_external:
+        yield "Each member runs its own code, which the approval does not cover. No code is delivered."
+    elif settings.study is not None or settings.uses_sums:  # a draft does not name its task
+        yield "It is built in, and runs no custom code."
+
+
+def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str]:
+    if (table := settings.table) is None:
+        code = "each member's" if settings.is_external else "the task's"
+        yield f"No schema is declared: {code} code decides what is read."
+        return
+    names = [repr(name) if brief else f"{name!r} ({table.columns[name].kind})" for name in table.features]
+    names += map(repr, table.embedded)
+    yield f"Target {table.target!r}. Inputs: {some(names, SHEET_NAMES if brief else len(names)) or 'none'}."
+    if table.include:
+        yield f"Inclusion criteria: {describe_criteria(table.include)}. Other rows are not used."
+    if (survival := table.survival) is not None:
+        grid = some([f"{time:g}" for time in survival.grid], SHEET_NAMES // 3 if brief else len(survival.grid))
+        groups = f", by {survival.group!r}" if survival.group else ""
+        yield f"Events are counted over the time {survival.time!r}, up to {grid}{groups}."
+    if table.baseline is not None and table.baseline.by is not None and table.model == "statistics":
+        yield f"The statistics are divided by {table.baseline.by!r}."
+    if table.person:
+        yield f"{table.person!r} groups a person's rows. Its values are never sent."
+
+
+def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
+    statement, secure = privacy_statement(settings), settings.secure_aggregation
+    if settings.guarantee is None:
+        yield NO_PRIVACY
+    else:
+        yield f"Differential privacy: {statement.guarantee}."
+        yield _explain_epsilon(settings.guarantee, can_cost_both_totals(settings))
+    if secure is None:
+        yield "Secure aggregation is off: the parent sees each client's own update."
+    else:
+        yield (
+            "Secure aggregation is on: the parent sees only sums of updates, provided that at most "
+            f"{secure.colluding} of the clients collude with it."
+        )
+        if settings.guarantee is not None and not settings.shares_noise:
+            yield "Each client adds all of its noise, so ε is the same if secure aggregation fails."
+    yield from kind_of(settings).describe().disclosures
+    if settings.uses_sums and settings.table is not None and settings.table.method > 1:
+        protection = "within ε" if settings.guarantee else "without noise"
+        yield f"The numbers of rows that are used and left out are shared, {protection}."
+    if statement.outside:
+        yield f"Not covered by ε: {list_subjects(dict(statement.outside))}."
+
+
+def _explain_epsilon(guarantee: Guarantee, has_both_totals: bool) -> str:
+    epsilon = epsilon_of_both_totals(guarantee) if has_both_totals else guarantee.epsilon
+    unit, is_presence = _UNITS[guarantee.unit], guarantee.adjacency == "add-or-remove"
+    change = f"adding or removing {unit}" if is_presence else f"replacing {unit}"
+    if epsilon > _LARGEST_FACTOR:
+        return f"This ε is so large that {change} can make an outcome of the study almost certain."
+    factor = math.ceil(10 * math.exp(epsilon)) / 10
+    return (
+        f"In plain words: {change} makes no outcome of the study more than {factor:,.1f} times as likely, apart from "
+        "a chance of δ; a smaller ε is stronger."
+    )
+
+
+def _describe_retention(settings: FederationSettings) -> Iterator[str]:
+    yield (
+        "The parent keeps the updates until it deletes them: no time limit is enforced, so agree on one. The parent "
+        "and every member can keep the models and results indefinitely."
+    )
+    key = " It deletes its masking key when the study or its approval ends." if settings.secure_aggregation else ""
+    yield f"A member keeps its decision and ledger permanently, and a copy of its updates until it prunes them.{key}"
+
+
+def _list_settings(settings: FederationSettings) -> Iterator[str]:
+    """Yield every setting that no other section shows, one section or column per line."""
+    if settings.table is not None:
+        settings = settings.model_copy(update={"table": settings.table.without_labels()})
+    content = settings.model_dump(mode="json", exclude={"name", "client", "study"}, exclude_none=True)
+    for unused in _ONLY_FOR_TASKS if settings.uses_sums else ():
+        content.pop(unused, None)
+    if settings.is_external and not settings.protects_examples:
+        content["train"] = settings.train.model_dump(mode="json", include={"untrained", "tied"})
+    columns = content.get("table", {}).pop("columns", {})
+    sections = {name: section for name, section in content.items() if isinstance(section, dict)}
+    yield _format_values({name: value for name, value in content.items() if name not in sections})
+    yield from (f"{name}: {_format_values(section)}" for name, section in sections.items() if section)
+    yield from (f"column {name!r}: {_format_values(column)}" for name, column in columns.items())
+    validated = {entry.id: entry.validation_examples for entry in settings.client if entry.validation_examples}
+    if validated:
+        yield f"validation_examples: {_format_values(validated)}"
+    if settings.study is not None:
+        yield f"study: wait = {settings.study.wait}"
+
+
+def _describe_labels(settings: FederationSettings) -> Iterator[str]:
+    table = settings.table
+    if table is None or table == table.without_labels():
+        return
+    yield "These are the parent's words for the results. They affect no computation, and may be wrong."
+    if table.noun is not None:
+        yield f"One row is called “{table.noun}”."
+    for name, column in table.columns.items():
+        words = column.model_dump(include={"label", "unit"})
+        if words:
+            yield f"{name!r} has " + " and ".join(f"the {setting} “{text}”" for setting, text in words.items()) + "."
+
+
+def _format_values(values: Mapping[str, Any]) -> str:
+    return ", ".join(f"{name} = {json.dumps(value, ensure_ascii=False)}" for name, value in values.items())

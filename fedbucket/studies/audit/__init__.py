@@ -1,0 +1,1 @@
+"""Empirical tests of what one round reveals, with or without secure aggregation: `fedbucket privacy audit`."""

@@ -1,0 +1,44 @@
+"""The clients with which an audit plays: they take part through the production handlers, with buckets in memory."""
+
+from fedbucket.client.assignment import Learn
+from fedbucket.client.checkpoints import Pace
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.privacy.mechanisms import Mechanism
+from fedbucket.client.privacy.noise import Source
+from fedbucket.client.rounds import Client
+from fedbucket.protocol.settings import Agreement, Budget, ClientSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.memory import MemoryStore
+
+
+def client_settings(mechanism: Mechanism, client: str) -> ClientSettings:
+    """Return settings under which `client` grants what the federation asks for."""
+    privacy = mechanism.privacy
+    agreement = Agreement(
+        federation=mechanism.settings.name,
+        task="",
+        settings_sha256=mechanism.settings.sha256,
+        mechanisms=(privacy.mechanism,),
+        max_epsilon=privacy.epsilon,
+        share_metrics=True,
+        key="env:KEY" if mechanism.settings.secure_aggregation else None,
+    )
+    budget = Budget(unit=privacy.unit, adjacency=privacy.adjacency, epsilon=privacy.epsilon, delta=privacy.delta)
+    return ClientSettings(id=client, data="", budget=budget, agreement=(agreement,))
+
+
+def player(mechanism: Mechanism, client: str, parent: Store, learn: Learn, normals: Source) -> Client:
+    """Return a client with an account of its own, whose updates go to the bucket `parent`."""
+    state = MemoryStore(lambda: 0.0)
+    Ledger(state, "data").open(mechanism.privacy.unit, mechanism.privacy.adjacency, bytes(32))
+    return Client(
+        settings=client_settings(mechanism, client),
+        open_parent=lambda _: parent,
+        inbox=None,
+        state=state,
+        learn=learn,
+        has_external_weights=mechanism.settings.is_external,
+        normals=normals,
+        time_limit=0,
+        pace=Pace(lambda: 0.0),
+    )

@@ -1,0 +1,1 @@
+"""A member's privacy budget: its balance, and its repair after a backup was restored."""

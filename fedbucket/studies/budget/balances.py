@@ -1,0 +1,300 @@
+"""What a client's privacy ledgers have spent and reserved, and what is left."""
+
+import math
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from fedbucket.client.consortium.approvals import Approval, list_approvals
+from fedbucket.client.consortium.bindings import find_bound_table
+from fedbucket.client.consortium.budgets import dataset_for, plan_spending
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.ledger.chain import Charge
+from fedbucket.client.ledger.holdout_rules import TrueBound, find_true_bound
+from fedbucket.client.ledger.ledger import Ledger, charge_for, events_of, refuse_other_unit
+from fedbucket.client.ledger.open_metrics import describe_open_metrics, list_open_metrics
+from fedbucket.client.ledger.shares import share_of_events
+from fedbucket.client.ledger.without_dp import describe_without_dp, list_without_dp
+from fedbucket.client.privacy.accounting import GaussianRelease, PrivacyEvent, epsilon, epsilon_without_masks
+from fedbucket.client.table_choice import find_table_name
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import Opening, list_studies, proposal_key
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.errors import FedbucketError, UpgradeNeeded
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu, if_masks_fail
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings
+from fedbucket.protocol.settings.client import DEFAULT_TABLE
+from fedbucket.protocol.stores import Store
+from fedbucket.studies.budget.budget_text import format_left
+from fedbucket.studies.members.member_access import study_store
+
+_MOST_STUDIES = 100  # that are counted
+
+
+@dataclass(frozen=True)
+class FurtherStudies:
+    """How many more studies with the cost of the study `like` a budget allows."""
+
+    like: str
+    count: int
+
+    def __str__(self) -> str:
+        amount = f"at least {self.count}" if self.count == _MOST_STUDIES else self.count or "no"
+        return f"the budget allows {amount} more stud{'y' if self.count < 2 else 'ies'} like {self.like}"
+
+
+@dataclass(frozen=True)
+class StudyCost:
+    """What one study has spent of a ledger, together with what it has reserved.
+
+    Attributes:
+        epsilon: of this study alone; None if it has steps of DP-SGD, whose ε takes long to compute.
+        share: of the budget; None if the ledger has steps of DP-SGD.
+    """
+
+    federation: str
+    epsilon: float | None
+    share: float | None
+
+
+@dataclass(frozen=True)
+class Balance:
+    """One ledger. Each ε is for the budget's unit and δ.
+
+    Attributes:
+        committed: the ε once all reserved rounds are charged too.
+        reserved_rounds: by study, how many of its rounds are reserved and not yet charged.
+        charged_rounds: by federation, how many rounds were charged.
+        largest_next: the largest ε of one more study with Gaussian noise; None if the ledger has DP-SGD steps.
+        without_dp: the federations and studies that used the same data without differential privacy.
+        true_bound: what `spent` understates; None if it does not.
+        tables: the member's own names of the tables that it covers.
+        spent_share, committed_share: `spent` and `committed` as shares of the budget; None with steps of DP-SGD.
+        costs: of each study, in the order of their first charges. Their shares add up to `committed_share`.
+        open_metrics: the private federations and studies that also shared metrics without noise.
+    """
+
+    dataset: str
+    budget: Budget
+    spent: float
+    spent_if_masks_fail: float | None
+    committed: float
+    reserved_rounds: dict[str, int]
+    charged_rounds: dict[str, int]
+    largest_next: float | None
+    without_dp: tuple[str, ...] = ()
+    true_bound: TrueBound | None = None
+    tables: tuple[str, ...] = (DEFAULT_TABLE,)
+    spent_share: float | None = None
+    committed_share: float | None = None
+    costs: tuple[StudyCost, ...] = ()
+    open_metrics: tuple[str, ...] = ()
+
+    @property
+    def in_json(self) -> dict[str, Any]:
+        """The fields that `--json` prints."""
+        return {
+            "dataset": self.dataset,
+            "tables": list(self.tables),
+            "unit": self.budget.unit,
+            "adjacency": self.budget.adjacency,
+            "delta": self.budget.delta,
+            "epsilon_spent": self.spent,
+            "epsilon_spent_if_masks_fail": self.spent_if_masks_fail,
+            "epsilon_budget": self.budget.epsilon,
+            "epsilon_with_reservations": self.committed,
+            "epsilon_of_largest_next_study": self.largest_next,
+            "share_spent": self.spent_share,
+            "share_with_reservations": self.committed_share,
+            "costs": [asdict(cost) for cost in self.costs],
+            "reserved_rounds": self.reserved_rounds,
+            "studies_without_dp": list(self.without_dp),
+            "studies_with_open_metrics": list(self.open_metrics),
+            "epsilon_true_bound": self.true_bound.epsilon if self.true_bound else None,
+            "studies_with_outdated_holdout": list(self.true_bound.studies) if self.true_bound else [],
+            "caveats": self.caveats,
+        }
+
+    @property
+    def title(self) -> str:
+        """The ledger's name, with its tables unless that is only the default one."""
+        if set(self.tables) <= {DEFAULT_TABLE}:
+            return repr(self.dataset)
+        return f"{self.dataset!r} ({'table' if len(self.tables) == 1 else 'tables'} {', '.join(self.tables)})"
+
+    @property
+    def caveats(self) -> list[str]:
+        """What the total leaves out. Whoever shows the total shows these too."""
+        caveats = (self.true_bound, describe_without_dp(self.without_dp), describe_open_metrics(self.open_metrics))
+        return [str(caveat) for caveat in caveats if caveat]
+
+    def __str__(self) -> str:
+        return "; ".join([self.describe_total(), *self.caveats])
+
+    def describe_total(self) -> str:
+        """Return what is spent and reserved, without the `caveats`."""
+        unit = self.budget.in_words
+        text = f"ε = {self.spent:.4g} of {self.budget.epsilon:g} is spent ({unit})"
+        text += if_masks_fail(self.spent_if_masks_fail, unit)
+        if self.reserved_rounds:
+            text += f"; ε = {self.committed:.4g} with what is reserved for {', '.join(self.reserved_rounds)}"
+        return text
+
+    def describe_remainder(self) -> str:
+        """Return what is left. Studies compose to less than the sum of their ε, so it is no plain difference."""
+        if self.largest_next is None or self.committed_share is None:
+            return f"ε can still grow by {max(0.0, self.budget.epsilon - self.committed):.3g}"
+        if not self.largest_next:
+            return "nothing"
+        return f"{format_left(self.committed_share)}, enough for one more study of up to ε = {self.largest_next:g}"
+
+
+def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequence[str] | None = None) -> Balance:
+    """Return the balance of a ledger; raises LedgerError if it is missing, damaged or of another unit.
+
+    Args:
+        without_dp: as in `Balance`; None for those that private state shows for `dataset`.
+    """
+    chain = Ledger(state, dataset).chain()
+    refuse_other_unit(chain.genesis, "the budget", budget)
+    charges, reserved = list(chain.charges.values()), chain.reserved_charges()
+    events, all_events = events_of(charges), events_of([*charges, *reserved])
+    spent = epsilon(events, budget.delta)
+    committed = epsilon(all_events, budget.delta) if reserved else spent
+    committed_share = share_of_events(all_events, budget)
+    return Balance(
+        dataset,
+        budget,
+        spent,
+        epsilon_without_masks(events, budget.delta),
+        committed,
+        dict(Counter(charge.federation for charge in reserved)),
+        dict(Counter(charge.federation for charge in charges)),
+        _largest_next(all_events, committed, budget),
+        tuple(list_without_dp(state, dataset) if without_dp is None else without_dp),
+        find_true_bound(state, chain, budget.delta),
+        spent_share=None if committed_share is None else share_of_events(events, budget),
+        committed_share=committed_share,
+        open_metrics=tuple(list_open_metrics(state, chain)),
+        costs=tuple(_list_costs([*charges, *reserved], budget, has_shares=committed_share is not None)),
+    )
+
+
+def _list_costs(charges: Sequence[Charge], budget: Budget, has_shares: bool) -> Iterator[StudyCost]:
+    by_study: defaultdict[str, list[Charge]] = defaultdict(list)
+    for charge in charges:
+        by_study[charge.federation].append(charge)
+    for study, own in by_study.items():
+        events = events_of(own)
+        share = share_of_events(events, budget)
+        alone = None if share is None else epsilon(events, budget.delta)
+        yield StudyCost(study, alone, share if has_shares else None)
+
+
+def read_balances(member: Member) -> list[Balance]:
+    """Return the balance of each of a member's ledgers, in the order of `list_grants`."""
+    balances = []
+    for dataset, budget in list_grants(member).items():
+        tables = list_ledger_tables(member.client.settings, dataset, budget)
+        balance = read_balance(member.state, dataset, budget, list_studies_without_dp(member, tables))
+        balances.append(replace(balance, tables=tables))
+    return balances
+
+
+def list_ledger_tables(client: ClientSettings, dataset: str, budget: Budget) -> tuple[str, ...]:
+    """Return the names of the tables whose studies of this budget's unit the ledger `dataset` pays for."""
+    return tuple(name for name in client.list_tables() if dataset_for(client.with_table(name), budget) == dataset)
+
+
+def list_studies_without_dp(member: Member, tables: Sequence[str] = ()) -> list[str]:
+    """Return what a member's data have served without differential privacy: as recorded, or by its approvals.
+
+    Args:
+        tables: count only the persons of these tables, that is, every table of their ledgers. By default all count.
+    """
+    client = member.client.settings
+    ledgers = {client.with_table(name).dataset for name in tables or client.list_tables()}
+    names = {name for ledger in ledgers for name in list_without_dp(member.state, ledger)}
+    for approval in _list_all_approvals(member):
+        if _has_started_without_dp(member, approval):
+            bound = find_bound_table(member, approval.federation)
+            if not tables or (bound.ledger if bound else client.dataset) in ledgers:
+                names.add(approval.federation)
+    return sorted(names)
+
+
+def _list_all_approvals(member: Member) -> list[Approval]:
+    return [approval for each in member.client.settings.consortium for approval in list_approvals(member, each.name)]
+
+
+def _has_started_without_dp(member: Member, approval: Approval) -> bool:
+    opening = find(member.state, str(keys.Opening(approval.federation)), Opening)
+    if opening is None or member.id not in opening.ready:
+        return False
+    return read_settings(member.state, approval.federation).guarantee is None
+
+
+def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | None:
+    """Return how many more studies like the newest one that a ledger could pay for fit in its budget.
+
+    Those that are reserved are already counted as spent. Returns None if no such study is known.
+    """
+    client = member.client.settings
+    if (settings := _find_newest_study(member, balance.dataset)) is None:
+        return None
+    chain = Ledger(member.state, balance.dataset).chain()
+    committed = events_of([*chain.charges.values(), *chain.reserved_charges()])
+    one = events_of(charge_for(spending, chain.last) for spending in plan_spending(client.id, settings))
+
+    def epsilon_after(studies: int) -> float:
+        return epsilon([*committed, *one * studies], balance.budget.delta)
+
+    most = 1
+    while most < _MOST_STUDIES and epsilon_after(most) <= balance.budget.epsilon:
+        most = min(2 * most, _MOST_STUDIES)
+    return FurtherStudies(settings.name, bisect_right(range(1, most + 1), balance.budget.epsilon, key=epsilon_after))
+
+
+def _find_newest_study(member: Member, dataset: str) -> FederationSettings | None:
+    """Return the settings of the last study with this member on its roster that the ledger `dataset` would pay."""
+    client, proposals = member.client.settings, []
+    for membership in client.consortium:
+        with suppress(FedbucketError, OSError):  # the list of studies reports it
+            store = study_store(member, membership.name)
+            for name in list_studies(store, membership.name):
+                with suppress(UpgradeNeeded):
+                    proposals.append((store.stat(proposal_key(name)).created, name, read_settings(store, name)))
+    for _, _, settings in sorted(proposals, reverse=True):
+        table = find_table_name(client, settings)
+        if table is None or settings.guarantee is None or settings.entry(client.id) is None:
+            continue
+        if dataset_for(client.with_table(table), settings.guarantee) == dataset:
+            return settings
+    return None
+
+
+def list_grants(member: Member) -> dict[str, Budget]:
+    """Return the budget of each ledger: those of client.toml first, then the newest that approvers granted per unit."""
+    client = member.client.settings
+    tables = map(client.with_table, client.list_tables())
+    own = {table.dataset: table.budget for table in tables if table.budget}
+    others = {}
+    for approval in sorted(_list_all_approvals(member), key=lambda each: each.decided_at):
+        if approval.other_budget is not None:
+            bound = find_bound_table(member, approval.federation)
+            others[bound.ledger if bound else dataset_for(client, approval.other_budget)] = approval.other_budget
+    return own | others | own
+
+
+def _largest_next(events: list[PrivacyEvent], committed: float, budget: Budget) -> float | None:
+    """Gaussian mechanisms compose by adding μ² (Dong, Roth and Su, 2019). Rounded down to two decimals."""
+    if not all(isinstance(event, GaussianRelease) for event in events):
+        return None
+    if not committed:
+        return budget.epsilon
+    left = gaussian_mu(budget.epsilon, budget.delta) ** 2 - gaussian_mu(committed, budget.delta) ** 2
+    return math.floor(100 * gaussian_epsilon(math.sqrt(left), budget.delta)) / 100 if left > 0 else 0.0

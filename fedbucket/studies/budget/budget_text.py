@@ -1,0 +1,53 @@
+"""Budgets and costs in words."""
+
+import math
+
+from fedbucket.client.ledger.shares import share_of_epsilon
+from fedbucket.learners.results.rounding import format_percent, format_spent, round_epsilon
+from fedbucket.protocol.privacy.promise import TotalEpsilon
+from fedbucket.protocol.settings import Budget, Guarantee
+from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
+from fedbucket.protocol.settings.tables.models import STATISTICS_EPSILON, VALIDATION_EPSILON
+from fedbucket.wording import short
+
+_TYPICAL = {"model": MODEL_EPSILON, "validation": VALIDATION_EPSILON, "baseline table": STATISTICS_EPSILON}
+_TYPICAL_DELTA = 1e-5
+_UNITS = {"example": "row", "person": "person", "client": "site"}
+
+
+def format_left(committed_share: float) -> str:
+    """Return the share of a budget that is left, as a whole percentage."""
+    return format_percent(max(0.0, 1 - committed_share))
+
+
+def format_epsilon(epsilon: float | str, terms: Budget | Guarantee) -> str:
+    """Return an ε with its unit and δ. The unit is never a study's own noun, which its coordinator chooses.
+
+    Example:
+        format_epsilon(2.0, guarantee) == "ε = 2 per person, δ = 1e-5"
+    """
+    value = epsilon if isinstance(epsilon, str) else short(epsilon)
+    replaced = " (replace-one)" if terms.adjacency == "replace-one" else ""
+    return f"ε = {value} per {_UNITS[terms.unit]}{replaced}, δ = {short(terms.delta)}"
+
+
+def describe_total_epsilon(total: TotalEpsilon, guarantee: Guarantee) -> str:
+    """Return a study's cost with its unit and δ, and with the ε that remains without secure aggregation."""
+    text = format_epsilon(round_epsilon(total.epsilon), guarantee.model_copy(update={"delta": total.delta}))
+    if total.if_masks_fail is None:
+        return text
+    return f"{text} (ε = {format_spent(total.if_masks_fail)} if secure aggregation fails)"
+
+
+def describe_typical_studies(budget: Budget, committed_share: float = 0.0) -> str:
+    """Return how many studies of each kind a budget, or what is left of it, pays for at their default ε."""
+    amounts = []
+    for kind, epsilon in _TYPICAL.items():
+        share = share_of_epsilon(epsilon, _TYPICAL_DELTA, budget)
+        number = math.floor(max(0.0, 1 - committed_share) / share) if share else 0
+        if number:
+            amounts.append(f"{number:,} {kind}{'s' * (number > 1)} (ε = {epsilon:g})")
+    subject = "The rest" if committed_share else "The whole budget"
+    if not amounts:
+        return f"{subject} does not pay for a baseline table at its default ε = {STATISTICS_EPSILON:g}."
+    return f"{subject} pays for {', or '.join(amounts)}."

@@ -1,0 +1,80 @@
+"""Finds and restores the charges that a member's ledger has lost, for example with a restored backup."""
+
+import os
+from contextlib import suppress
+
+from fedbucket.client.consortium.approvals import Revocation
+from fedbucket.client.consortium.bindings import find_bound_table
+from fedbucket.client.consortium.budgets import free_reservations, ledger_for, plan_spending
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.uncharged import Uncharged, compare_ledger, describe_uncharged, list_uncharged
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.table_choice import select_table
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import AlreadyExists, LedgerError, StoreError
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import FederationSettings
+
+
+def find_uncharged(member: Member, must_reach: str | None = None) -> list[Uncharged]:
+    """Return the studies whose charges are missing. For a relayed member, these are what its function has found.
+
+    Args:
+        must_reach: a consortium whose bucket must answer; None for all.
+    """
+    for membership in member.client.settings.consortium:
+        try:
+            if not membership.relayed:
+                compare_ledger(member.client, membership)
+        except (StoreError, OSError):
+            if must_reach in (None, membership.name):
+                raise
+    return list_uncharged(member.client)
+
+
+def describe_missing_charges(member: Member) -> str | None:
+    """Return a warning if charges are known to be missing. An unreachable bucket is no error here."""
+    return describe_uncharged(find_uncharged(member, must_reach=""))
+
+
+def ask_to_restore(studies: list[Uncharged]) -> str:
+    """Return the question that a person answers before `restore_charges`."""
+    listed = "; ".join(
+        f"{each.federation} ({each.approved_rounds} rounds approved, {len(each.uploaded_rounds)} updates found)"
+        for each in studies
+    )
+    return f"Charge the whole approved cost of {listed}, and leave any that still runs? This cannot be undone."
+
+
+def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
+    """Withdraw from a study, and charge all its approved rounds, even beyond the budget. It can be repeated.
+
+    Raises:
+        LedgerError: the study's settings are not those that were signed, so its cost is unknown.
+        ConsentRefused: the backup lacks the study's table too, so its ledger is unknown until it is offered again.
+    """
+    settings = read_settings(member.state, study.federation)
+    guarantee = settings.guarantee
+    if settings.sha256 != study.settings_sha256 or guarantee is None or settings.entry(member.id) is None:
+        raise LedgerError(
+            f"the parent published other settings for {study.federation} than those that {member.id} signed "
+            f"({study.settings_sha256}), so its cost is unknown. Restore a newer backup, or treat the budget as spent"
+        )
+    dataset = _find_paying_ledger(member, settings)
+    revocation = Revocation(federation=settings.name, approver=approver, decided_at=int(member.clock()))
+    with suppress(AlreadyExists):  # first: a released round may be among the lost ones, and must not be answered again
+        member.approvals.create(str(keys.Revocation(settings.name)), revocation.to_bytes())
+    ledger = Ledger(member.state, dataset, member.client.entries)
+    if dataset != member.client.settings.dataset and not any(member.state.list(keys.ledger(dataset))):
+        ledger.open(guarantee.unit, guarantee.adjacency, os.urandom(32))  # it was opened after the backup
+    spendings = plan_spending(member.id, settings, ledger.chain())[: study.approved_rounds]
+    # The study counts as missing until the rounds of its evidence are charged, so these come last.
+    for spending in sorted(spendings, key=lambda each: each.round in (study.uploaded_rounds or (0,))):
+        ledger.restore(spending)
+    free_reservations(member)
+
+
+def _find_paying_ledger(member: Member, settings: FederationSettings) -> str:
+    """Return the ledger that the approval bound or, if the backup lacks that too, that of the table which answers."""
+    bound = find_bound_table(member, settings.name)
+    return bound.ledger if bound else ledger_for(select_table(member.client.settings, settings), settings)

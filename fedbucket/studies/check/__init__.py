@@ -1,0 +1,1 @@
+"""Checks of a site's data and task before training: `fedbucket check`."""

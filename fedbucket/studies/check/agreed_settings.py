@@ -1,0 +1,98 @@
+"""Find the settings of a federation that a client has agreed to, also before the federation has started."""
+
+from contextlib import suppress
+from pathlib import Path
+
+from fedbucket.client.consent import agreed
+from fedbucket.client.consortium.tasks import Installed, find_task, list_task_files
+from fedbucket.learners.built_in import task_file
+from fedbucket.protocol.consortium.records import proposal_key
+from fedbucket.protocol.errors import NotFound, SettingsError
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, read_federation
+from fedbucket.protocol.stores import open_store
+from fedbucket.reports.runs.client_buckets import list_own_studies, open_federation, select_federation
+
+
+def find_agreed_settings(path: Path, client: ClientSettings, federation: str | None) -> FederationSettings:
+    """Return the published settings or, before the start, the federation.toml beside or above the client.toml.
+
+    Args:
+        path: the client.toml.
+        federation: a federation's name, or the path of a federation.toml; None for the client's only agreement.
+
+    Raises:
+        SettingsError: no settings were found, or a local file differs from the pinned digest.
+        ConsentRefused: the client has no agreement with that federation.
+    """
+    names = [agreement.federation for agreement in client.agreement]
+    if federation is not None and federation not in names and (federation.endswith(".toml") or "/" in federation):
+        if not Path(federation).is_file():
+            raise SettingsError(federation, ["expected a federation.toml or a federation's name; no such file exists"])
+        settings = read_federation(Path(federation))
+        if client.consortium and client.agreement_on(settings.name) is None:
+            return settings  # a draft, which nobody has agreed to yet
+        return _check_pin(Path(federation), settings, agreed(client, settings.name))
+    if client.consortium and federation not in names:
+        return _find_study(path, client, federation)
+    if federation is None and len(names) != 1:
+        raise SettingsError(str(path), [f"agreement: expected one, or --study with one of {', '.join(names)}"])
+    agreement = agreed(client, federation or names[0])
+    if agreement.parent is not None:
+        with suppress(NotFound):  # it has not started
+            return read_settings(open_store(agreement.parent, client.identity), agreement.federation)
+    return _read_nearby(path, agreement)
+
+
+def find_task_file(folder: Path, client: ClientSettings, settings: FederationSettings) -> Path | None:
+    """Return the file of the PyTorch task that would read the table; None if the model is fitted from sums.
+
+    Raises:
+        ConsentRefused: a study names a task that is not installed in `folder`.
+    """
+    if settings.uses_sums:
+        return None
+    if (agreement := client.agreement_on(settings.name)) is not None:
+        return task_file(folder, agreement.task)
+    return task_file(folder, find_task(Installed(tasks=list_task_files(folder), has_torch=True), settings))
+
+
+def _find_study(path: Path, client: ClientSettings, wanted: str | None) -> FederationSettings:
+    """Return the settings of the named study, else of the newest one, else the draft beside the client.toml."""
+    studies = list_own_studies(client, with_newer=wanted is not None)
+    draft = path.resolve().with_name("federation.toml")
+    if not studies and wanted is None:
+        if not draft.is_file():
+            advice = "To check against the invitation's schema, rerun `fedbucket join`"
+            problem = f"has no study yet: expected a draft in {draft}, or --study FILE. {advice}"
+            raise SettingsError(str(path), [problem])
+        return read_federation(draft)
+    names = [select_federation(studies, wanted, str(path))] if wanted else studies
+    stores = {name: open_federation(client, name, str(path)) for name in names}
+    newest = max(names, key=lambda name: stores[name].stat(proposal_key(name)).created)
+    return read_settings(stores[newest], newest)
+
+
+def _read_nearby(path: Path, agreement: Agreement) -> FederationSettings:
+    folder = path.resolve().parent
+    candidates = [folder / "federation.toml", folder.parent / "federation.toml"]
+    mismatch = None
+    for candidate in filter(Path.is_file, candidates):
+        if (settings := read_federation(candidate)).name == agreement.federation:
+            return _check_pin(candidate, settings, agreement)
+        problem = f"expected the settings of {agreement.federation}, got those of {settings.name}"
+        mismatch = mismatch or SettingsError(str(candidate), [problem])
+    cause = (
+        f"it has not started in {agreement.parent}: expected"
+        if agreement.parent
+        else "parent: is missing: expected the parent's bucket there, or"
+    )
+    problem = f"{cause} the agreed settings in {candidates[0]} or {candidates[1]}, or --study with their file"
+    raise mismatch or SettingsError(str(path), [f"agreement on {agreement.federation}: {problem}"])
+
+
+def _check_pin(path: Path, settings: FederationSettings, agreement: Agreement) -> FederationSettings:
+    if agreement.settings_sha256 not in {None, settings.sha256}:
+        problem = f"has the digest {settings.sha256}, but settings_sha256 pins {agreement.settings_sha256}"
+        raise SettingsError(str(path), [f"{problem}: use the agreed file, or update the pin"])
+    return settings

@@ -1,0 +1,124 @@
+"""The preflight of `run`, for `check` and `approve`. Real rows decide it, so its result must stay with the client."""
+
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from fedbucket.deployment.runtime.sites import open_site
+from fedbucket.extras import require_extra
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.kinds import task_needs_torch
+from fedbucket.learners.site import Site, SiteAccess
+from fedbucket.protocol.errors import FedbucketError, SettingsError, StoreError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.protocol.task_files import main_module
+from fedbucket.wording import duration, sentence
+
+Outcome = Literal["passed", "refused", "not run"]
+_LOCAL_FAULTS = (ImportError, OSError, SettingsError, StoreError)  # a missing library, file, device or permission
+
+
+@dataclass(frozen=True)
+class Preflight:
+    """The result of trying a task on a client's data.
+
+    Attributes:
+        messages: the notes of a task that passed, or the reason for another outcome.
+        round_seconds, total_seconds: the estimated computing time of one round and of all; None if it is unknown.
+        notices: what a person must know before deciding. The messages have their texts.
+    """
+
+    outcome: Outcome
+    messages: list[str]
+    round_seconds: float | None = None
+    total_seconds: float | None = None
+    notices: tuple[Notice, ...] = ()
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the field `preflight` of `check --json`."""
+        return asdict(self) | {"notices": [notice.to_json() for notice in self.notices]}
+
+    def describe(self) -> Iterator[str]:
+        """Yield lines for a terminal."""
+        if self.outcome == "passed":
+            yield "preflight passed: the task can train on these data"
+            if self.round_seconds is not None:
+                yield (
+                    f"computing time on one core here: a round takes about {duration(self.round_seconds)}, and all "
+                    f"rounds {duration(self.total_seconds)}"
+                )
+            labels = {notice.sentence: notice.label for notice in self.notices}
+            yield from (f"{labels.get(sentence(note), 'note')}: {note}" for note in self.messages)
+        else:
+            yield f"preflight {self.outcome}: {'; '.join(self.messages)}"
+        yield from (line for notice in self.notices for line in notice.snippet_lines)
+
+
+def run_preflight(
+    client: ClientSettings,
+    folder: Path,
+    settings: FederationSettings,
+    task: Path | None,
+    cache: Path,
+    *,
+    is_table_judged: bool = False,
+) -> Preflight | None:
+    """Try a task from its own initial weights. Nothing is charged or sent. Return None if no task is trained.
+
+    Args:
+        folder: the folder of the client.toml.
+        task: the task's file or folder; None for a model that is fitted from sums.
+        cache: a folder for data that are downloaded from a bucket.
+        is_table_judged: as in `SiteAccess`.
+    """
+    if task is None or task == BUILT_IN["statistics"]:
+        return None
+    if settings.entry(client.id) is None:
+        return Preflight("not run", [f"{settings.name} does not list {client.id} as a client"])
+    main = main_module(task)
+    if not main.is_file():
+        return Preflight("not run", [f"{main}: no such file; expected the task that the agreement names"])
+    try:
+        if task_needs_torch(task):
+            require_extra("client")
+    except FedbucketError as error:
+        return Preflight("not run", [str(error)])
+    agreement = Agreement(federation=settings.name, task=str(task))  # names the task, and consents to nothing
+    try:
+        with redirect_stdout(sys.stderr):  # what a task prints would corrupt --json
+            own = client.model_copy(update={"agreement": (agreement,)})
+            access = SiteAccess(own, folder, cache, clock=time.monotonic, is_table_judged=is_table_judged)
+            return _check_and_time(open_site(settings, access, task))
+    except (FedbucketError, OSError) as error:
+        return Preflight("not run" if _is_local_fault(error) else "refused", [str(error)])
+
+
+def _check_and_time(site: Site[Any]) -> Preflight:
+    notes, guarantee = site.check().notes, site.settings.guarantee
+    dependence = site.find_row_dependence() if guarantee is not None and guarantee.unit == "example" else None
+    if dependence is not None:
+        return Preflight("refused", [str(dependence)], notices=(dependence,))
+    estimate, deadline = site.estimate_round(), site.settings.round.deadline
+    seconds = total = None
+    if estimate is not None:
+        seconds = float(f"{estimate.seconds:.2g}")
+        total = round(seconds * site.settings.rounds, 3)
+        if seconds > deadline:
+            notes = [*notes, f"a round may take longer than round.deadline, {duration(deadline)}: agree on a later one"]
+        notes = [*notes, *estimate.notes]
+    warnings = {notice.sentence: notice for notice in site.list_model_notices()} if notes else {}
+    notices = tuple(
+        warnings.get(text) or Notice("task-remark", "The trial of the task has a remark.", text)
+        for text in map(sentence, notes)
+    )
+    return Preflight("passed", notes, seconds, total, notices)
+
+
+def _is_local_fault(error: BaseException | None) -> bool:
+    """Return whether the cause lies with this machine, so that the task may still train where it is deployed."""
+    return error is not None and (isinstance(error, _LOCAL_FAULTS) or _is_local_fault(error.__cause__))

@@ -1,0 +1,226 @@
+"""Check a client's table against a federation's schema and declared counts, for `check` and `approve`."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+from fedbucket.learners.site import Site
+from fedbucket.learners.sums.table_sums import divide_as_declared
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.privacy.statement import NOT_NOISED
+from fedbucket.protocol.settings import ClientEntry, ClientSettings, FederationSettings, Numeric, Table
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+from fedbucket.studies.check.table_findings import TableFindings, count_units
+from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.checks.fitness import Fitness
+from fedbucket.tables.detect.file_section import format_declaration
+from fedbucket.tables.rows.holdout import HELD_OUT
+from fedbucket.wording import count, percent, series, some
+
+_TOLERATED = 0.1  # share by which a declared size may differ
+_SMALLEST_STEP = 10  # to which `join` rounds it up
+
+
+def check_table(
+    fitness: Fitness,
+    client: ClientSettings,
+    settings: FederationSettings,
+    site: Site[Any] | None,
+    size: Notice | None = None,
+) -> TableFindings:
+    """Return the findings on a table.
+
+    Args:
+        site: tries the task's encoding of rows, and counts the rows of an exact sum; None skips that.
+        size: the warning of `judge_size`.
+    """
+    checked, table, entry = fitness.checked, settings.table, settings.entry(client.id)
+    assert table is not None, "only a table has a schema"
+    requirements = site.list_missing_requirements() if site else []  # only a note: rounds may run elsewhere
+    findings = TableFindings(
+        client.id,
+        settings,
+        fitness,
+        checked,
+        client.min_rows,
+        declared=entry.examples if entry else None,
+        as_declared=entry is None or _is_as_declared(entry, checked, settings),
+        notes=[*_describe_copies(checked, table), *_describe_quartiles(checked, table), *fitness.notes, *requirements],
+        input_notices=[size] if size else [],
+    )
+    if site is None or fitness.problems or checked.missing_columns:
+        return findings
+    usable, unusable = site.count_summed_rows(), site.count_unusable_held_out()
+    return replace(
+        findings,
+        checked=checked.model_copy(
+            update={"trained": checked.trained + unusable, "held_out": checked.held_out - unusable}
+        ),
+        usable_rows=usable,
+        unreadable_files=site.list_unreadable_files(),
+        cells=site.list_cells() if usable and settings.sends_exact_sums else [],
+        input_notices=[*findings.input_notices, *site.list_input_warnings()],
+        row_dependence=site.find_row_dependence() if checked.trained else None,
+    )
+
+
+def _is_as_declared(entry: ClientEntry, checked: Checked, settings: FederationSettings) -> bool:
+    trained, held_out = count_units(checked, settings)
+    return settings.may_train_on(entry.id, checked.trained) and (
+        settings.is_within_offer(entry.id, trained)
+        or _declares_whole_table(entry.examples, checked, settings)
+        or _declares_persons(entry, checked, settings)
+        or entry.fits(*divide_as_declared(settings, trained, held_out))
+    )
+
+
+def _declares_whole_table(declared: int, checked: Checked, settings: FederationSettings) -> bool:
+    """Return whether a member's declared size suits its table before the inclusion criteria, as `join` counts it."""
+    if settings.study is None or settings.table is None or settings.protects_persons:
+        return False
+    rows = checked.rows
+    target = checked.columns.get(settings.table.target)
+    labelled = rows - target.missing if target else rows
+    fewest = (1 - _TOLERATED) * (labelled - labelled // HELD_OUT)
+    return fewest <= declared <= max((1 + _TOLERATED) * rows, rows + _SMALLEST_STEP)
+
+
+def _declares_persons(entry: ClientEntry | None, checked: Checked, settings: FederationSettings) -> bool:
+    """Return whether an exact study has the count of persons that a member declared when it joined."""
+    if entry is None or checked.trained_persons is None or not settings.sends_exact_sums:
+        return False
+    return entry.fits(*divide_as_declared(settings, checked.trained_persons, 0))
+
+
+def _describe_copies(checked: Checked, table: Table) -> Iterator[str]:
+    if table.encoder is None or not checked.copies:
+        return
+    is_split_by_content = table.person is None and (table.holdout == "secret" or table.encoder.reads == "text")
+    effect = "narrow the intervals" if is_split_by_content else "can be both trained on and held out"
+    yield (
+        f"{table.encoder.column!r} has {count(checked.copies, 'identical copy', 'identical copies')} of other "
+        f"{table.encoder.reads}s. Copies count as separate rows, and {effect}: remove any that are mistakes"
+    )
+
+
+def _describe_quartiles(checked: Checked, table: Table) -> Iterator[str]:
+    for name, quartiles in checked.quartiles.items():
+        if isinstance(column := table.columns[name], Numeric):
+            plausible = "the plausible range is {:g} to {:g}".format(*column.plausible) if column.plausible else ""
+            values = series([f"{each:.4g}" for each in quartiles])
+            expected = plausible or "the agreed unit is"
+            unit = f" “{column.unit}”" if column.unit else ""
+            yield f"{name!r} has the quartiles {values}; {expected}{unit}"
+
+
+def describe_findings(findings: TableFindings, source: str) -> Iterator[str]:
+    """Yield one line per finding, and then the verdict."""
+    yield from describe_counts(findings, source)
+    for notice in filter(None, [findings.row_dependence, *findings.notices]):
+        yield from (notice.line, *notice.snippet_lines)
+    yield from (f"problem: {problem}" for problem in findings.problems)
+    yield NOT_NOISED
+    yield describe_verdict(findings.fits, source, findings.settings.name)
+
+
+def describe_verdict(fits: bool, source: str, federation: str) -> str:
+    """Return the last line of a check."""
+    return f"{source} {'fits' if fits else 'does not fit'} what was agreed for {federation}; nothing was sent"
+
+
+def describe_counts(findings: TableFindings, source: str) -> Iterator[str]:
+    """Yield the findings that are neither notices nor problems."""
+    checked = findings.checked
+    if checked.missing_columns:
+        missing = some(checked.missing_columns)
+        yield f"{source} lacks agreed columns: {missing}; rename them in the file, or change the schema"
+    if checked.unknown_columns:
+        yield f"ignored, because they are not in the schema: {some(checked.unknown_columns)}"
+    if not checked.missing_columns:
+        rows, trained, held_out = checked.rows, checked.trained, checked.held_out
+        yield f"{rows} rows: {trained} to train on, {held_out} held out for evaluation"
+        yield from _describe_rows(findings)
+        yield from _describe_minimum(findings)
+    if findings.invalid_columns:
+        invalid = some(findings.invalid_columns)
+        yield f"most cells do not match the schema in {invalid}: check their unit, spelling and format"
+    if lines := checked.skipped_lines:
+        yield f"left out as malformed: {count(len(lines), 'line')} ({some([str(line) for line in lines])})"
+    yield from (f"note: {note}" for note in findings.notes)
+    if findings.fitness.proposed:
+        yield f"detected, and written to client.toml by --fix:\n\n{format_declaration(findings.fitness.proposed)}"
+
+
+def _describe_minimum(findings: TableFindings) -> Iterator[str]:
+    settings, min_rows = findings.settings, findings.min_rows
+    if min_rows and settings.guarantee is None and not settings.uses_sums:
+        yield f"min_rows = {min_rows} does not apply: this model sends trained weights, not sums"
+    if not findings.cells:
+        return
+    covered = f"exact sums would cover {count(findings.usable_rows or 0, 'row')}"
+    if findings.summed_persons:
+        covered += f" of {count(findings.summed_persons, 'person')}"
+    if findings.cells[1:]:
+        covered += f" (the smallest cell: {findings.cells[1]})"
+    if findings.small_cells or any(notice.code == "small-crossed-cell" for notice in findings.notices):
+        yield covered
+    elif min_rows is None:
+        yield f"{covered}; min_rows in client.toml sets a minimum"
+    else:
+        yield f"{covered}, which meets min_rows = {min_rows}"
+        if 0 < findings.checked.held_out < min_rows:
+            yield f"the {findings.checked.held_out} held-out rows are fewer than min_rows, and enter no sum"
+
+
+def _describe_rows(findings: TableFindings) -> Iterator[str]:
+    checked, guarantee = findings.checked, findings.settings.guarantee
+    included = checked.rows - checked.excluded
+    criteria = describe_criteria(findings.table.include)
+    if criteria:
+        yield f"{included} of {checked.rows} rows meet the inclusion criteria: {criteria}"
+    if checked.without_target:
+        yield f"left out: {count(checked.without_target, 'row')} without a known target or person"
+    if findings.usable_rows and checked.trained != findings.usable_rows:
+        incomplete = checked.trained - findings.usable_rows
+        yield f"left out: {count(incomplete, 'row')} with an input that is missing, unlisted or not valid"
+    yield from (f"counts as missing: {path!r} {reason}" for path, reason in findings.unreadable_files.items())
+    yield from _describe_invalid_cells(checked)
+    if classes := [f"{level} {percent(number / (included or 1))}" for level, number in checked.classes.items()]:
+        yield f"classes: {series(classes)}"
+    if guarantee is not None and guarantee.unit == "person":
+        most = max(checked.people.values(), default=0)
+        persons, declared = checked.trained_persons, findings.declared
+        yield f"{persons} persons to train on ({declared} declared), up to {most} rows each"
+        yield f"ε = {guarantee.epsilon:g} covers all rows of a person together ({guarantee.in_words})"
+        return
+    if not findings.as_declared and findings.usable_rows != 0:
+        advice = "any new declaration is public: round it, and count before the inclusion criteria"
+        yield f"{findings.declared} rows are declared, but there are {checked.trained} to train on: {advice}"
+    if not findings.summed_persons:  # otherwise the study names the persons
+        yield from _describe_repeated_rows(findings)
+
+
+def _describe_invalid_cells(checked: Checked) -> Iterator[str]:
+    rows = checked.rows or 1
+    labels = {"missing": "empty", "outside": "outside the agreed values", "unreadable": "not a number or date"}
+    for name, column in checked.columns.items():
+        counts = column.model_dump()
+        shares = [f"{percent(counts[kind] / rows)} {label}" for kind, label in labels.items() if counts[kind]]
+        if shares:
+            strays = ", ".join(map(repr, list(checked.strays.get(name, ()))[:3]))
+            examples = f" (such as {strays})" if strays else ""
+            yield f"{name}: {series(shares)}{examples}"
+
+
+def _describe_repeated_rows(findings: TableFindings) -> Iterator[str]:
+    """Yield the groups of rows that may belong to one person, and the ε of the largest group."""
+    checked, guarantee = findings.checked, findings.settings.guarantee
+    group_sizes = {f"the same {name}": rows for name, rows in checked.people.items() if rows > 1}
+    if checked.indistinguishable > 1:
+        group_sizes["the same cells, and no identifier that tells them apart"] = checked.indistinguishable
+    for shared, rows in group_sizes.items():
+        yield f"up to {rows} rows have {shared}: do they belong to one person?"
+    if group_sizes and guarantee and findings.epsilon_of_most_rows:
+        rounded = float(f"{findings.epsilon_of_most_rows:.3g}")
+        group_epsilon = f"ε = {rounded:g} instead of {guarantee.epsilon:g}"
+        yield f"If so, a person with {max(group_sizes.values())} rows has {group_epsilon} ({guarantee.in_words})"

@@ -1,0 +1,203 @@
+"""What a check has found in a client's table, and the verdict and the notices that follow from it."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from fedbucket.learners.sums.min_rows import Cell
+from fedbucket.learners.sums.table_sums import NO_USABLE_ROWS
+from fedbucket.protocol.notices import Notice, list_warning_texts
+from fedbucket.protocol.privacy.statement import NOT_NOISED
+from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.checks.exclusions import warn_of_many
+from fedbucket.tables.checks.fitness import Fitness
+from fedbucket.tables.detect.file_section import format_declaration
+from fedbucket.wording import sentence, some
+
+_GROWN = 1.5  # times the size on a card, which counts only the four fifths that are trained on
+
+
+@dataclass(frozen=True)
+class TableFindings:
+    """What a check found in a client's table. It has no noise, so it must stay with the client.
+
+    Attributes:
+        checked: the counts. A held-out row that the evaluation cannot use counts with those to train on.
+        usable_rows: how many rows enter a sum; None if they were not counted.
+        cells: of an exact study, all summed rows and then each cell, the smallest first.
+        declared, as_declared: the client's declared size, and whether it suits the table.
+        row_dependence: how the task lets one row affect others.
+    """
+
+    client: str
+    settings: FederationSettings
+    fitness: Fitness
+    checked: Checked
+    min_rows: int | None
+    declared: int | None
+    as_declared: bool
+    notes: list[str]
+    usable_rows: int | None = None
+    unreadable_files: dict[str, str] = field(default_factory=dict)
+    cells: list[Cell] = field(default_factory=list)
+    input_notices: list[Notice] = field(default_factory=list)
+    row_dependence: Notice | None = None
+
+    @property
+    def table(self) -> Table:
+        """The agreed schema."""
+        assert self.settings.table is not None, "only a table has a schema"
+        return self.settings.table
+
+    @property
+    def invalid_columns(self) -> list[str]:
+        """The columns in which most cells do not match the schema."""
+        return [name for name, each in self.checked.columns.items() if each.is_mostly_unfit(self.checked.rows)]
+
+    @property
+    def small_cells(self) -> list[Cell]:
+        """The cells for which `min_rows` refuses the study."""
+        return [cell for cell in self.cells if cell.is_too_small(self.min_rows or 0)]
+
+    @property
+    def problems(self) -> list[str]:
+        """Why the table must not be used as it is."""
+        if not self.small_cells:
+            return self.fitness.problems
+        cells = some([str(cell) for cell in self.small_cells])
+        return [*self.fitness.problems, f"nothing is sent, because min_rows = {self.min_rows} is not met by {cells}"]
+
+    @property
+    def summed_persons(self) -> int | None:
+        """The number of persons in exact sums; None if no column identifies them."""
+        return self.cells[0].size if self.cells and self.cells[0].unit == "person" else None
+
+    @property
+    def fits(self) -> bool:
+        """Whether the client can answer the study. Under privacy, the lack of rows never decides a verdict."""
+        settings, fitness, counts = self.settings, self.fitness, self.fitness.checked
+        is_verdict = fitness.warnings is not None
+        is_unfit = bool(fitness.problems)
+        if self.table.version == 1 and not is_verdict:  # an unknown category is no problem: it is encoded as "other"
+            is_unfit = any(self.table.columns[name].kind != "category" for name in self.invalid_columns)
+        if is_unfit or counts.missing_columns or self.row_dependence or self.small_cells:
+            return False
+        if self.declared is not None and not settings.may_train_on(self.client, counts.trained):
+            return False
+        sends_empty_sums = settings.uses_sums and (counts.rows > 0 or settings.guarantee is not None)
+        return counts.trained > 0 or is_verdict or sends_empty_sums
+
+    @property
+    def epsilon_of_most_rows(self) -> float | None:
+        """The ε of the largest group of rows that may be one person's, if ε protects one row."""
+        guarantee, most_rows = (
+            self.settings.guarantee,
+            max([self.checked.indistinguishable, *self.checked.people.values()]),
+        )
+        if guarantee is None or guarantee.unit != "example" or not most_rows:
+            return None
+        return guarantee.epsilon_together(most_rows)
+
+    @property
+    def notices(self) -> list[Notice]:
+        """What a person must know although it is no reason for a refusal."""
+        doubts = [
+            Notice("data-doubt", "Some of the data are not as agreed.", sentence(text))
+            for text in self.fitness.warnings or ()
+        ]
+        incomplete = 0 if self.usable_rows is None else max(self.checked.trained - self.usable_rows, 0)
+        is_empty = self.usable_rows == 0 or (self.fits and not self.checked.trained)
+        return [
+            *doubts,
+            *map(_warn_of_duration, self.checked.raw_durations),
+            *self.input_notices,
+            *warn_of_many(self.table, [self.checked], incomplete),
+            *([NO_USABLE_ROWS] if is_empty else []),
+            *_warn_of_growth(self),
+            *_warn_of_crossed_cells(self),
+        ]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return what `check --json` prints."""
+        guarantee, proposed = self.settings.guarantee, self.fitness.proposed
+        smallest = self.cells[1] if self.cells[1:] else None
+        return {
+            "client": self.client,
+            "federation": self.settings.name,
+            "fits": self.fits,
+            **self.checked.model_dump(mode="json"),
+            "inclusion_criteria": describe_criteria(self.table.include) or None,
+            "copies": self.checked.copies,
+            "indistinguishable": self.checked.indistinguishable,
+            "usable_rows": self.usable_rows,
+            "unreadable_files": self.unreadable_files,
+            "rows_in_exact_sums": self.usable_rows if self.settings.sends_exact_sums else None,
+            "persons_in_exact_sums": self.summed_persons,
+            "smallest_cell": smallest and {"name": smallest.name, "size": smallest.size, "unit": smallest.unit},
+            "cells_below_min_rows": [str(cell) for cell in self.small_cells],
+            "min_rows": self.min_rows,
+            "declared": self.declared,
+            "as_declared": self.as_declared,
+            "unit": guarantee and guarantee.unit,
+            "strange_columns": self.invalid_columns,
+            "problems": self.fitness.problems,
+            "warnings": list_warning_texts(self.notices),
+            "notices": [notice.to_json() for notice in self.notices],
+            "notes": self.notes,
+            "proposed_file": proposed and format_declaration(proposed),
+            "rows_bear_on_each_other": self.row_dependence and str(self.row_dependence),
+            "warning": NOT_NOISED,
+            "privacy": guarantee and guarantee.in_words,
+            "epsilon": guarantee and guarantee.epsilon,
+            "epsilon_of_most_rows": self.epsilon_of_most_rows,
+        }
+
+    def __getitem__(self, name: str) -> Any:
+        """Return a field of `to_json`, for programs that take the findings as a dict."""
+        return self.to_json()[name]
+
+
+def count_units(checked: Checked, settings: FederationSettings) -> tuple[int, int]:
+    """Return the rows or persons to train on, and the held-out rows."""
+    return (checked.trained_persons or 0, 0) if settings.protects_persons else (checked.trained, checked.held_out)
+
+
+def _warn_of_duration(name: str) -> Notice:
+    return Notice(
+        "data-doubt",
+        f"{name!r} holds durations, which this study does not read as days.",
+        "A Parquet file gives its stored ticks, such as nanoseconds.",
+        'Export it as numbers in the agreed unit, or ask for a study with duration = "days" for this column.',
+    )
+
+
+def _warn_of_growth(findings: TableFindings) -> Iterator[Notice]:
+    """Yield a notice if a member's table is larger than its study expects. The parent sets that size: never refuse."""
+    settings, declared = findings.settings, findings.declared
+    if settings.study is None or declared is None:
+        return
+    size = sum(count_units(findings.checked, settings))
+    if settings.study.table is not None:
+        has_grown, command = size > declared, f"offer client.toml --table {settings.study.table}"
+    else:
+        has_grown, command = not findings.as_declared and size > _GROWN * declared, "join"
+    if has_grown:
+        yield Notice(
+            "outgrown-offer",
+            "The table has outgrown its declared size, so the study may be paid for and give no result.",
+            f"It has {size:,} {'persons' if settings.protects_persons else 'rows'}, and {declared:,} are declared.",
+            f"Run `fedbucket {command}` again, and ask for a new study.",
+        )
+
+
+def _warn_of_crossed_cells(findings: TableFindings) -> Iterator[Notice]:
+    small = [str(cell) for cell in findings.cells if not cell.is_binding and cell.size < (findings.min_rows or 0)]
+    if small and not findings.small_cells:
+        yield Notice(
+            "small-crossed-cell",
+            "Some counts within groups are below min_rows, and would be sent.",
+            f"{sentence(some(small))}.",
+            "Ask for differential privacy or merged levels if these could identify someone.",
+        )

@@ -1,0 +1,198 @@
+"""`fedbucket new --weights`: a federation folder for clients that train with their own code."""
+
+import json
+import math
+import shutil
+import tomllib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.proposals.defaults import FEWEST_MASKED
+from fedbucket.learners.tasks.initial_weights import given_weights, read_base
+from fedbucket.learners.tasks.tensor_roles import find_shared_memory, group_tied_names
+from fedbucket.protocol.errors import FedbucketError, SettingsError
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.settings import FederationSettings, check_identifier, validate
+from fedbucket.protocol.settings.external import EXTERNAL, INITIAL_WEIGHTS
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.create.protection import create_keys, format_privacy
+from fedbucket.studies.create.sampling import add_sampling
+from fedbucket.studies.create.task_privacy import FULL_BATCH_SECTIONS
+from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE
+
+DEFAULT_ROUNDS, DEFAULT_CLIP_NORM = 10, 1.0
+
+_FEDERATION = """\
+# What the parties agree on. Every setting: docs/reference/settings.md.
+name = "{name}"
+trainer = "{trainer}"    # each client trains with its own code, starting from {initial}
+rounds = {rounds}
+
+[round]
+quorum = {quorum}              # accepted updates that a round needs once its deadline has passed
+deadline = "2h"         # a round closes earlier, once every client has answered
+"""
+_EQUAL_WEIGHTS = """\
+[strategy]
+name = "fedavg"
+weights = "uniform"     # every site has the same influence, which the noise must hide
+"""
+_OPEN_METRICS = """\
+[metrics]
+share = "open"          # each script's metrics are sent without noise, outside any guarantee
+"""
+_CLIENT = """\
+# One organisation's own settings; they never leave it. `fedbucket emulate` fills in state, parent and settings_sha256.
+id = "{client}"
+data = ""                           # not read: your own code reads the data
+# state = "file:///var/lib/fedbucket"
+{budget}
+[[agreement]]
+federation = "{name}"
+task = "{trainer}"
+# parent = "gs://…"
+# settings_sha256 = "…"             # pin what you agree to: `fedbucket settings federation.toml` prints it
+mechanisms = ["{mechanism}"]
+"""
+_BUDGET = """
+[budget]                            # what may be spent on these data, over all federations together
+unit = "{unit}"
+adjacency = "{adjacency}"
+epsilon = {epsilon}
+delta = 1e-5
+"""
+
+
+@dataclass(frozen=True)
+class ExternalRequest:
+    """What to create.
+
+    Attributes:
+        weights: a safetensors or .npz file with the initial weights, or the content of a safetensors file.
+        examples: each client's declared number of examples.
+        epsilon: for one `unit`, at δ = 1e-5; None for no differential privacy.
+        masked: whether to use secure aggregation; None uses it with an ε, from three clients on.
+        unit: "client" for finished weights, or "example" for private steps.
+        sampling_probability: with unit "example", the share of the examples in each round; None proposes one.
+        quorum: how many clients a round needs; None for all under secure aggregation, and otherwise a majority.
+        share_metrics: whether scripts send their metrics, without noise.
+        untrained, tied: as in the [train] section. The ties that a weight file records replace `tied`.
+    """
+
+    weights: Path | bytes
+    examples: Mapping[str, int]
+    epsilon: float | None = None
+    masked: bool | None = None
+    rounds: int = DEFAULT_ROUNDS
+    clip_norm: float = DEFAULT_CLIP_NORM
+    unit: str = "client"
+    sampling_probability: float | None = None
+    quorum: int | None = None
+    share_metrics: bool = False
+    untrained: Sequence[str] = ()
+    tied: Sequence[Sequence[str]] = ()
+
+
+def write_external_federation(path: Path, request: ExternalRequest) -> FederationSettings:
+    """Write the folder at `path`, and return its settings. Nothing is left of it after an error.
+
+    Raises:
+        SettingsError: the folder exists, or a name or a setting is invalid.
+        InvalidTensorFile: the weights are unusable.
+    """
+    for name in (path.name, *request.examples):
+        check_identifier(name)
+    if path.exists():
+        raise SettingsError(str(path), ["already exists; expected a new folder"])
+    can_mask = len(request.examples) >= FEWEST_MASKED
+    if request.masked and not can_mask:
+        raise SettingsError("secure aggregation", [f"needs {FEWEST_MASKED} clients, got {len(request.examples)}"])
+    is_masked = request.masked
+    if is_masked is None:
+        is_masked = can_mask and request.epsilon is not None
+    initial = request.weights
+    if not isinstance(initial, bytes):
+        weights = given_weights(initial)
+        if request.epsilon is not None:  # only noise separates the names of a tied weight
+            request = replace(request, tied=group_tied_names(find_shared_memory(weights)))
+        base = read_base(initial.read_bytes()) if request.unit == "example" else {}
+        initial = layout.dump(weights, base)  # without the user's other metadata
+    (path / "clients").mkdir(parents=True)
+    try:
+        public_keys = create_keys(path / "clients", list(request.examples)) if is_masked else {}
+        text = _format_federation(path.name, request, public_keys)
+        settings = validate(FederationSettings, tomllib.loads(text), "federation.toml")
+        (path / "federation.toml").write_text(text, encoding="utf-8")
+        (path / INITIAL_WEIGHTS).write_bytes(initial)
+        kind_of(settings).initial_model(path / INITIAL_WEIGHTS)  # checks the names in [train]
+        for client in settings.roster:
+            (path / "clients" / f"{client}.toml").write_text(_format_client(settings, client), encoding="utf-8")
+    except (FedbucketError, ImportError, OSError, ValueError):
+        shutil.rmtree(path)
+        raise
+    return settings
+
+
+def draft_settings(name: str, request: ExternalRequest) -> FederationSettings:
+    """Return a request's settings without masks and sampling, which do not shape its initial model."""
+    text = _format_federation(name, replace(request, sampling_probability=1.0), {})
+    return validate(FederationSettings, tomllib.loads(text), "federation.toml")
+
+
+def _format_training(request: ExternalRequest) -> list[str]:
+    """Return the sections on training, the strategy and privacy."""
+    tensor_roles = ""
+    for setting, names in (("untrained", request.untrained), ("tied", request.tied)):
+        if names:
+            tensor_roles += f"{setting} = {json.dumps(names, ensure_ascii=False)}\n"
+    clipped = "an example's gradient" if request.unit == "example" else "(trained − global weights)"
+    clipping = f"clip_norm = {request.clip_norm}         # the largest L2 norm of {clipped}"
+    privacy = format_privacy(request.epsilon, request.unit).replace("clip_norm = 1.0", clipping)
+    if request.unit == "example":
+        rate = PRIVATE_WITHOUT_TEMPLATE.server_rate
+        return [FULL_BATCH_SECTIONS.format(more_training=tensor_roles, rate=rate, privacy=privacy)]
+    sections = [privacy]
+    if request.epsilon is not None:
+        sections.append(_EQUAL_WEIGHTS)
+    if tensor_roles:
+        sections.append(f"[train]\n{tensor_roles}")
+    return sections
+
+
+def _format_federation(name: str, request: ExternalRequest, public_keys: Mapping[str, str]) -> str:
+    quorum = request.quorum
+    if quorum is None:
+        quorum = len(request.examples) if public_keys else len(request.examples) // 2 + 1
+    sections = [
+        _FEDERATION.format(name=name, trainer=EXTERNAL, initial=INITIAL_WEIGHTS, rounds=request.rounds, quorum=quorum),
+        *_format_training(request),
+    ]
+    if request.share_metrics:
+        sections.append(_OPEN_METRICS)
+    if public_keys:
+        sections.append("[secure_aggregation]    # the parent sees only the total of all clients\n")
+    for client, examples in request.examples.items():
+        key = f'key = "{public_keys[client]}"\n' if public_keys else ""
+        sections.append(f'[[client]]\nid = "{client}"\nexamples = {examples}\n{key}')
+    text = "\n".join(sections)
+    if request.unit == "example":
+        return add_sampling(text, request.sampling_probability)
+    return text
+
+
+def _format_client(settings: FederationSettings, client: str) -> str:
+    guarantee, unmasked = settings.guarantee, epsilon_if_masks_fail(settings)
+    budget = _BUDGET.format(**guarantee.model_dump()) if guarantee else ""
+    mechanism = settings.privacy.mechanism
+    text = _CLIENT.format(client=client, budget=budget, name=settings.name, trainer=EXTERNAL, mechanism=mechanism)
+    if guarantee is not None:
+        text += f"max_epsilon = {guarantee.epsilon}\n"
+    if settings.metrics.share == "open":
+        text += "share_metrics = true\n"
+    if unmasked is not None:
+        text += f"max_epsilon_if_masks_fail = {float(math.ceil(unmasked))}\n"
+    if settings.secure_aggregation is not None:
+        text += f'key = "{client}.key"                  # for secure aggregation, in this federation only\n'
+    return text

@@ -1,0 +1,44 @@
+"""What `new` must say about tables that are too large to hold."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from fedbucket.learners.sums.scale import judge_size
+from fedbucket.protocol.notices import Notice, without_repeats
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.schema.proposal import Proposal
+from fedbucket.tables.schema.sites import Sites
+from fedbucket.wording import series, some
+
+
+def note_sampling(proposal: Proposal, sites: Sites, checked: Mapping[str, Checked]) -> Proposal:
+    """Return the proposal with a note on what rests on a sample, and the exact number of rows without a target."""
+    table, sampled = proposal.table, [name for name in sites.names if sites.is_sampled(name)]
+    if proposal.unknown and table.target in sampled:
+        proposal = replace(proposal, unknown=sum(each.columns[table.target].missing for each in checked.values()))
+    choices = ["the time grid"] if table.survival else []
+    if table.is_regression:
+        choices.append("the reference levels")
+    if sampled:
+        choices.append(f"how to read {some([*map(repr, sampled)])}")
+    if not sites.is_large or not choices:
+        return proposal
+    notice = Notice(
+        "sampled-proposal",
+        "Parts of this proposal rest on a sample, because the data are large.",
+        f"It suggested {series(choices)}. The counts of rows and persons, and the study itself, use every row.",
+    )
+    return replace(proposal, notices=(*proposal.notices, notice))
+
+
+def judge_sizes(proposal: Proposal, settings: FederationSettings, sources: Mapping[str, Source]) -> Proposal:
+    """Return the proposal with a warning if a large table must stay in memory; raises LimitExceeded if it cannot."""
+    notices = [
+        judge_size(
+            source, settings, ClientSettings.model_construct(id=client, data=source, person=proposal.table.person)
+        )
+        for client, source in sources.items()
+    ]
+    return replace(proposal, notices=(*proposal.notices, *without_repeats(filter(None, notices))))

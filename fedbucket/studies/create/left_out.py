@@ -1,0 +1,67 @@
+"""Which rows of its files a proposed study would leave out."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from fedbucket.learners.kinds import kind_named
+from fedbucket.learners.sums.kind import SumKind
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.notices import Notice
+from fedbucket.tables.blocks.streaming import stream_rows
+from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.checks.exclusions import OutcomeLosses, warn_of_many
+from fedbucket.tables.checks.fitness import describe_negative_amounts
+from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.schema.proposal import Proposal
+from fedbucket.wording import count, some
+
+
+def note_left_out_rows(proposal: Proposal, sources: Mapping[str, Source], checked: Mapping[str, Checked]) -> Proposal:
+    """Return the proposal with its sites without rows, and its warnings of exclusions over all sites or else at each.
+
+    Raises:
+        TaskError: no site has a usable row.
+    """
+    table, kind = proposal.table, kind_named(proposal.table.model)
+    pooled, losses = OutcomeLosses(table), {client: OutcomeLosses(table) for client in sources}
+    empty = [client for client, each in checked.items() if not each.trained]
+    if issubclass(kind, SumKind) and kind.needs_complete_rows and table.encoder is None:
+        for client, source in sources.items():
+            for rows in stream_rows(source, table):
+                usable = kind.usable_rows(table, rows)
+                pooled.add(rows, usable)
+                losses[client].add(rows, usable)
+        empty = [client for client, each in losses.items() if not each.usable]
+    if len(empty) == len(sources):
+        included = " that meet the inclusion criteria" if table.include else ""
+        inputs = "all inputs and " if table.is_regression else ""
+        needed = f"{inputs}a value in {table.target!r}{included}"
+        raise TaskError(f"{', '.join(map(str, sources.values()))}: expected rows with {needed}, got none to train on")
+    notices = [*pooled.warn(), *warn_of_many(table, list(checked.values()), pooled.lost)]
+    if not notices:
+        for client, own in losses.items():
+            where = f" at {client}"
+            notices += [*own.warn(where), *warn_of_many(table, [checked[client]], own.lost, where)]
+    notices += _warn_of_targets(proposal, checked, has_warned=bool(notices))
+    return replace(proposal, without_rows=empty, notices=(*proposal.notices, *notices))
+
+
+def _warn_of_targets(proposal: Proposal, checked: Mapping[str, Checked], has_warned: bool) -> Iterator[Notice]:
+    """Yield warnings of rows without a usable target or exposure, however few, and of negative amounts."""
+    table = proposal.table
+    lost = sum(site.without_target for site in checked.values())
+    if lost and proposal.rare:
+        classes = some([repr(level) for level in proposal.rare])
+        sentence = f"The study leaves out {count(lost, 'row')} whose {table.target!r} is missing or rare ({classes})."
+        yield Notice("rows-left-out", sentence, remedy="To keep rare classes, merge them.")
+    elif lost and not has_warned:
+        needed = " or ".join(repr(name) for name in (table.outcome, table.person) if name)
+        yield Notice("rows-left-out", f"The study leaves out {count(lost, 'row')} without a usable {needed}.")
+    excluded = sum(site.excluded for site in checked.values())
+    if excluded and table.exposure_column is not None:
+        others = ", or outside the criteria" if len(table.include) > 1 else ""
+        sentence = f"The study leaves out {count(excluded, 'row')} without a usable {table.exposure_column!r}{others}."
+        yield Notice("rows-left-out", sentence, "An exposure must be positive.")
+    negative = sum(site.columns[table.target].negative for site in checked.values() if site.columns)
+    for note in describe_negative_amounts(table, negative):
+        yield Notice("data-doubt", note)

@@ -1,0 +1,101 @@
+"""The protection that `new` proposes: the `[privacy]` section, each client's agreement, and masking keys."""
+
+import math
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from fedbucket.learners.proposals.defaults import CLIP_NORM, DELTA, MECHANISM
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
+from fedbucket.protocol.settings.tables.models import STATISTICS_EPSILON
+from fedbucket.studies.create import fill
+from fedbucket.wording import short
+
+DEFAULT_EPSILON = MODEL_EPSILON
+IF_MASKS_FAIL = 4  # times ε: the limit that an agreement proposes
+
+
+def format_privacy(epsilon: float | None, unit: str, mechanism: str = MECHANISM) -> str:
+    """Return the `[privacy]` section for an ε at δ = 1e-5; None is no differential privacy."""
+    if epsilon is None:
+        return '[privacy]\nmechanism = "none"      # no differential privacy: updates can disclose individuals\n'
+    head = f"[privacy]               # differential privacy for each {unit}, over all rounds together"
+    lines = [f'mechanism = "{mechanism}"', f'unit = "{unit}"', f"epsilon = {epsilon}", f"delta = {short(DELTA)}"]
+    return "\n".join([head, *lines, f"clip_norm = {CLIP_NORM}", ""])
+
+
+def format_masks(is_optional: bool, fallback_quorum: int | None) -> str:
+    """Return the `[secure_aggregation]` section."""
+    text = "\n[secure_aggregation]    # the parent sees only the total of all clients\n"
+    if not is_optional:
+        return text
+    text += "optional = true         # gives way, with a warning, to a conflicting --set or to too few members\n"
+    if fallback_quorum is not None:
+        text += f"fallback_quorum = {fallback_quorum}     # the quorum then, and the least that `start` chooses\n"
+    return text
+
+
+def limit_unmasked_epsilon(settings: FederationSettings) -> float:
+    """Return a `max_epsilon_if_masks_fail` that admits a private federation."""
+    assert settings.guarantee is not None, "only a private federation has an ε"
+    return float(max(IF_MASKS_FAIL * settings.guarantee.epsilon, math.ceil(epsilon_if_masks_fail(settings) or 0)))
+
+
+def format_client(settings: FederationSettings, client: str, data: str) -> str:
+    """Return a client.toml whose agreement and budget admit these settings. `data` is a TOML value."""
+    names, guarantee = {"name": settings.name, "client": client, "data": data}, settings.guarantee
+    if guarantee is None:
+        text = fill("table-exact-client.toml", **names)
+    else:
+        text = fill(
+            "table-client.toml",
+            **names,
+            unit=guarantee.unit,
+            budget=repr(guarantee.epsilon + STATISTICS_EPSILON),
+            epsilon=repr(guarantee.epsilon),
+            unmasked=repr(limit_unmasked_epsilon(settings)),
+        )
+    if settings.secure_aggregation is not None:
+        text += f'key = "{client}.key"                # for secure aggregation, in this federation only\n'
+    return text
+
+
+def list_held_keys(folder: Path, settings: FederationSettings) -> list[str]:
+    """Return the clients whose private masking keys are in `folder`, where `new` wrote them."""
+    files = {entry.id: folder / f"{entry.id}.key" for entry in settings.client if entry.key}
+    texts = {client: file.read_text("ascii", "replace") for client, file in files.items() if os.access(file, os.R_OK)}
+    if not texts:
+        return []
+    from fedbucket.client.masking.private_key import parse_key, public_line  # needs the extra "secure"
+
+    keys = {client: parse_key(text) for client, text in texts.items()}
+    return [client for client, key in keys.items() if key and public_line(key) == settings.declared(client).key]
+
+
+def create_keys(folder: Path, clients: Sequence[str]) -> dict[str, str]:
+    """Write a private masking key for each client into `folder`, and return the public keys."""
+    private_keys, public_keys = generate_keys(clients)
+    write_keys(folder, private_keys)
+    return public_keys
+
+
+def generate_keys(clients: Sequence[str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Return each client's private masking key, and its public one."""
+    from fedbucket.client.masking.private_key import new_key  # needs the extra "secure"
+
+    private_keys, public_keys = {}, {}
+    for client in clients:
+        private_keys[client], public_keys[client] = new_key()
+    return private_keys, public_keys
+
+
+def write_keys(folder: Path, private_keys: Mapping[str, str]) -> list[Path]:
+    """Write each client's key into `folder`, for its owner alone, and return the files."""
+    folder.mkdir(parents=True, exist_ok=True)
+    files = {folder / f"{client}.key": key for client, key in private_keys.items()}
+    for path, key in files.items():
+        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+            file.write(key)
+    return list(files)

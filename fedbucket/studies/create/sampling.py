@@ -1,0 +1,52 @@
+"""The share of the examples that `new` proposes for each private round."""
+
+import tomllib
+from importlib.util import find_spec
+
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.settings.sampling import calibrate_rounds
+
+FEWEST_SAMPLED = 10_000  # declared examples; below this, full batches are cheap and sampling costs accuracy
+_SHARES = (0.1, 0.2, 0.3, 0.5)
+_FEWEST_PASSES = 10  # over the data, in all rounds together
+_LARGEST_RISE = 1.5  # of the ε if secure aggregation fails
+
+
+def add_sampling(text: str, share: float | None) -> str:
+    """Return the federation.toml of a full-batch study with sampled rounds; raises SettingsError.
+
+    Args:
+        share: of the examples in each round; 1 for no sampling, and None for `propose_share`.
+    """
+    settings = validate(FederationSettings, tomllib.loads(text), "federation.toml")
+    if share is None:
+        share = propose_share(settings)
+    if not 0 < share <= 1:
+        raise SettingsError("sampling probability", [f"expected a share above 0 and at most 1, got {share!r}"])
+    if share == 1:
+        return text
+    lines = [
+        f"sampling_probability = {share}   # the share of the examples in each round's secret sample",
+        "# Computed. If you change ε, the share, the rounds or who must answer, delete the rest of this section.",
+        *(f"{name} = {value}" for name, value in calibrate_rounds(settings, share).items()),
+    ]
+    section_end = text.index("\n\n", text.index("\n[privacy]"))
+    return "\n".join([text[:section_end], *lines]) + text[section_end:]
+
+
+def propose_share(settings: FederationSettings) -> float:
+    """Return the smallest usual share that suits a full-batch study, or 1 if none does."""
+    examples = sum(entry.examples for entry in settings.client)
+    if examples < FEWEST_SAMPLED or find_spec("dp_accounting") is None:
+        return 1.0
+    unsampled = epsilon_if_masks_fail(settings)
+    for share in _SHARES:
+        if share * settings.rounds < _FEWEST_PASSES:
+            continue
+        if unsampled is None:
+            return share
+        if calibrate_rounds(settings, share)["epsilon_if_masks_fail"] <= _LARGEST_RISE * unsampled:
+            return share
+    return 1.0

@@ -1,0 +1,95 @@
+"""Makes a task template private: its training settings, secure aggregation, and each client's budget and agreement."""
+
+import re
+import tomllib
+from collections.abc import Mapping
+
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.studies.create.protection import format_masks, format_privacy, limit_unmasked_epsilon
+from fedbucket.studies.create.sampling import add_sampling
+from fedbucket.studies.create.templates import DP_SGD, PrivateSettings
+
+FULL_BATCH_ROUNDS = 100
+FULL_BATCH_SECTIONS = """\
+[train]                 # one step per round, on the mean of the examples' clipped gradients
+learning_rate = 1.0
+{more_training}
+[strategy]              # the parent's optimizer; tune its learning rate, and not the one above
+name = "fedadam"
+learning_rate = {rate}
+beta_1 = 0.8
+tau = 1e-6
+
+{privacy}"""
+_DP_SGD = """\
+[train]
+optimizer = "sgd"
+learning_rate = {rate}
+local_epochs = 1
+
+{privacy}sampling_probability = {probability}   # the share of a client's examples in each step
+"""
+_BUDGET = """\
+[budget]                            # what may be spent on these data, over all federations together
+unit = "example"
+adjacency = "add-or-remove"
+epsilon = {epsilon}
+delta = 1e-5
+
+"""
+
+
+def protect_task(
+    texts: Mapping[str, str],
+    epsilon: float,
+    private: PrivateSettings,
+    public_keys: Mapping[str, str],
+    share: float | None = None,
+) -> dict[str, str]:
+    """Return the federation.toml and the clients' files among `texts`, with differential privacy at this ε.
+
+    Args:
+        public_keys: by client, for secure aggregation; empty for none.
+        share: of the examples in each step; None for the default.
+    """
+    if share is not None:
+        private = private._replace(sampling_probability=share)
+    federation = _protect_federation(texts["federation.toml"], epsilon, private, public_keys)
+    if private.mechanism != DP_SGD:
+        federation = add_sampling(federation, share)
+    settings = validate(FederationSettings, tomllib.loads(federation), "federation.toml")
+    terms = f'mechanisms = ["{private.mechanism}"]\nmax_epsilon = {epsilon}'
+    if epsilon_if_masks_fail(settings) is not None:
+        limit = limit_unmasked_epsilon(settings)
+        terms += f"\nmax_epsilon_if_masks_fail = {limit}    # the most if the parent ever saw this client's own updates"
+    protected = {"federation.toml": federation}
+    for client in settings.roster:
+        key = f'\nkey = "{client}.key"              # for secure aggregation, in this federation only'
+        text = texts[f"clients/{client}.toml"].replace(
+            "[[agreement]]", _BUDGET.format(epsilon=epsilon) + "[[agreement]]"
+        )
+        protected[f"clients/{client}.toml"] = text.replace(
+            'mechanisms = ["none"]', terms + (key if public_keys else "")
+        )
+    return protected
+
+
+def _protect_federation(text: str, epsilon: float, private: PrivateSettings, public_keys: Mapping[str, str]) -> str:
+    privacy = format_privacy(epsilon, "example", private.mechanism)
+    if private.mechanism == DP_SGD:
+        rounds = private.rounds
+        sections = _DP_SGD.format(rate=private.learning_rate, privacy=privacy, probability=private.sampling_probability)
+    else:
+        rounds, sections = (
+            FULL_BATCH_ROUNDS,
+            FULL_BATCH_SECTIONS.format(more_training="", rate=private.server_rate, privacy=privacy),
+        )
+    head, roster = text[: text.index("[train]")], text[text.index("[[client]]") :]
+    head = re.sub(r"(?m)^rounds = \d+", f"rounds = {rounds}", head)
+    if public_keys:
+        head = re.sub(r"(?m)^quorum = \d+", f"quorum = {len(public_keys)}", head)
+        sections += format_masks(is_optional=False, fallback_quorum=None)
+    for client, key in public_keys.items():
+        roster = roster.replace(f'id = "{client}"\n', f'id = "{client}"\nkey = "{key}"\n')
+    return f"{head}{sections}\n{roster}"

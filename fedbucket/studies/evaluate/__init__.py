@@ -1,0 +1,1 @@
+"""Evaluation and personalization of a trained model at one site."""

@@ -1,0 +1,79 @@
+"""A client's own evaluation of the global model on its held-out rows. Nothing is sent."""
+
+from pathlib import Path
+
+from fedbucket.client import consent
+from fedbucket.deployment.runtime.sites import open_agreed_site
+from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibration
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.results.scores import ClientEvaluation
+from fedbucket.learners.site import SiteAccess
+from fedbucket.learners.sums.scale import warn_of_samples
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import NotFound, SettingsError, TaskError
+from fedbucket.protocol.public import newest_model, read_settings
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.stores import ANY_SIZE, Store
+
+
+def can_evaluate(settings: FederationSettings) -> bool:
+    """Return whether a federation gives a model that scores rows."""
+    return kind_of(settings).has_model and not (settings.table is not None and settings.table.has_only_curves)
+
+
+def evaluate_global_model(
+    client: ClientSettings, federation: str, parent: Store, folder: Path, cache: Path
+) -> ClientEvaluation:
+    """Return the scores of the newest global model, of a local-only model and of the constant prediction.
+
+    If the study holds out no rows, only the global model is scored, on the rows that it was fitted on.
+
+    Args:
+        folder: the base of the task's and the data's relative paths.
+        cache: a folder for data that are downloaded from a bucket.
+
+    Raises:
+        ConsentRefused: the client did not agree to this federation.
+        SettingsError: the study gives no model that scores rows.
+        NotFound: the global model has not been fitted yet.
+        TaskError: the task failed, or the client has no held-out rows.
+    """
+    settings = read_settings(parent, federation)
+    kind = kind_of(settings)
+    if not can_evaluate(settings):
+        raise SettingsError(
+            federation, ["this study fits no model that scores rows: `fedbucket report` shows its results"]
+        )
+    consent.check(client, federation, settings)
+    newest = newest_model(parent, federation) or 0
+    if not newest or not kind.is_fitted(parent, newest):
+        raise NotFound(f"{federation} in {parent.url}: no round has fitted the model yet, so nothing was learned")
+    site = open_agreed_site(settings, SiteAccess(client, folder, cache))
+    model = site.open_model(parent.read(str(keys.Model(federation, newest)), limit=ANY_SIZE))
+    if settings.uses_sums and settings.table is not None and not settings.table.holds_out_rows:
+        if (in_sample := site.score_own_rows(model)) is None:
+            raise TaskError(f"{client.data}: expected complete rows (for survival, with an event) to score, got none")
+        return ClientEvaluation(
+            federation=federation, round=newest, federated=in_sample, alone=None, constant=None, held_out=False
+        )
+    federated = site.score(model)
+    by_site = {client.id: site.check_calibration(model)}
+    notices = warn_of_miscalibration(by_site, kind.calibration_remedy, with_figures=True)
+    local_model = site.fit_baseline() if federated else None
+    local_only = None if local_model is None else site.score(local_model)
+    if federated is None or local_only is None:
+        raise TaskError(
+            f"{client.data}: expected training rows and held-out rows, which the evaluation needs. A task returns them "
+            "for the split 'validation'; for a table, run `fedbucket check` on this client"
+        )
+    own = site.find_own_models()
+    return ClientEvaluation(
+        federation=federation,
+        round=newest,
+        federated=federated,
+        alone=local_only,
+        alone_boosting=site.score_predictor(own.boosting) if own else None,
+        best_alone=site.score_predictor(own.better) if own else None,
+        constant=site.score_constant(),
+        notices=(*notices, *warn_of_samples({client.id: site.sampled_share})),
+    )

@@ -1,0 +1,43 @@
+"""Opens a study for a member's own work with its model, which sends nothing and charges nothing."""
+
+from pathlib import Path
+
+from fedbucket.client import consent
+from fedbucket.client.consortium.approvals import find_approval
+from fedbucket.client.consortium.tasks import Installed, find_task
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import Budget, ClientSettings, read_client
+from fedbucket.protocol.stores import Store
+from fedbucket.reports.runs.client_buckets import open_federation
+from fedbucket.reports.runs.lookup import require_newest_model
+from fedbucket.studies.members.member_access import open_member
+
+
+def open_study(path: Path, study: str) -> tuple[Store, ClientSettings]:
+    """Return a study's bucket, and the member's settings with an agreement on it, for work that charges nothing."""
+    from fedbucket.client.consortium.terms import study_settings  # needs the extra "secure"
+
+    member = open_member(path)
+    store = open_federation(member.client.settings, study, str(path))
+    require_newest_model(store, study)
+    settings, approval = read_settings(store, study), find_approval(member, study)
+    if settings.study and settings.study.task_sha256 and (approval is None or approval.answer != "ready"):
+        raise ConsentRefused(f"{member.id} has not approved {study}, so its task is not run")
+    task = find_task(Installed(tasks=dict(member.list_tasks()), has_torch=True), settings)
+    other = None  # nothing is charged, so the study's own ε can stand in for another unit's budget
+    if (stated := settings.guarantee) is not None:
+        other = Budget(unit=stated.unit, adjacency=stated.adjacency, epsilon=stated.epsilon, delta=stated.delta)
+    return store, study_settings(member, settings, task, other)
+
+
+def open_agreed_study(path: Path, name: str) -> tuple[Store, ClientSettings]:
+    """Return the same for a study or a deployed federation; raises ConsentRefused unless the client agrees to it."""
+    if consortium_of(name):
+        store, client = open_study(path, name)
+    else:
+        client = read_client(path)
+        store = open_federation(client, name, str(path))
+    consent.check(client, name, read_settings(store, name))
+    return store, client

@@ -1,0 +1,144 @@
+"""A client adapts a global model to its own rows. Nothing is sent, and no budget is charged."""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedbucket.deployment.runtime.sites import open_agreed_site
+from fedbucket.files import replacing
+from fedbucket.learners.kinds import kind_named, kind_of
+from fedbucket.learners.personalization import Personalized, dump_personalized
+from fedbucket.learners.results.comparison import BEST_ALONE
+from fedbucket.learners.results.scores import Scores
+from fedbucket.learners.site import SiteAccess
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import FedbucketError, InvalidTensorFile, NotFound, SettingsError, TaskError
+from fedbucket.protocol.model_file import PERSONALIZED
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.settings.tables.models import MODELS
+from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.runs.lookup import require_newest_model
+from fedbucket.wording import percent
+
+
+@dataclass(frozen=True)
+class Personalization:
+    """A personalised model and its evaluation.
+
+    Attributes:
+        file: the model as a safetensors file.
+        scores: of "federated", "personalized" and, for a table, "best_alone" on the held-out rows; empty without any.
+        refitted: the model in `file`, if that was fitted again with the held-out rows.
+        sampled_share: the share of the site's rows that it was fitted on, which is below 1 for a large table.
+    """
+
+    model: Personalized
+    file: bytes
+    scores: dict[str, Scores]
+    refitted: Personalized | None = None
+    sampled_share: float = 1.0
+
+    @property
+    def notices(self) -> list[Notice]:
+        """What a person must know about the fit."""
+        if self.sampled_share == 1:
+            return []
+        sentence = f"The table is large, so the model was personalised on a sample of {percent(self.sampled_share)}."
+        detail = (
+            "Your own models were fitted on it too, and could be better on all rows. Scores use every held-out row."
+        )
+        return [Notice("sampled-baselines", sentence, detail)]
+
+    @property
+    def refit_note(self) -> str:
+        """How the file differs from the evaluated model; empty if it does not."""
+        if self.refitted is None:
+            return ""
+        rows = "rows" if self.sampled_share == 1 else "sampled rows"
+        return f"The saved model was then fitted again on all {self.refitted.rows:,} {rows}: {self.refitted.strength}."
+
+    def save(self, path: Path) -> None:
+        """Write the file, for its owner alone."""
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with replacing(path, is_private=True) as draft:
+            draft.write_bytes(self.file)
+
+
+def personalize(
+    client: ClientSettings,
+    settings: FederationSettings,
+    global_model: bytes,
+    folder: Path,
+    cache: Path,
+    holdout_key: bytes | None = None,
+) -> Personalization:
+    """Return `global_model` adapted to the client's training rows.
+
+    Args:
+        folder: the base of the task's and the data's relative paths.
+        cache: a folder for data that are downloaded from a bucket.
+        holdout_key: as in `SiteAccess`.
+
+    Raises:
+        ConsentRefused: the client has no agreement on this federation.
+        TaskError: this kind of model cannot be personalised, the task failed, or there are too few rows.
+    """
+    refuse_unless_personalizable(settings)
+    site = open_agreed_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key))
+    personalized, model = site.personalize(global_model)
+    after = site.score(model)
+    refitted = site.refit_personalized(global_model) if after else None
+    file = dump_personalized(refitted or personalized, global_model, client.id, site.schema)
+    before = site.score(site.open_model(global_model)) if after else None
+    scores = {"federated": before, "personalized": after} if before and after else {}
+    own = site.find_own_models() if scores else None
+    best_alone = site.score_predictor(own.better) if own else None
+    if best_alone is not None:
+        scores[BEST_ALONE] = best_alone
+    return Personalization(personalized, file, scores, refitted, site.sampled_share)
+
+
+def refuse_unless_personalizable(settings: FederationSettings) -> None:
+    """Raise TaskError if the federation's table model cannot be personalised."""
+    if settings.table is None or kind_of(settings).can_personalize:
+        return
+    others = ", ".join(name for name in MODELS if kind_named(name).can_personalize)
+    raise TaskError(
+        f'{settings.name} has table.model = "{settings.table.model}", which cannot be personalised: expected a '
+        f"PyTorch task or one of {others}"
+    )
+
+
+def read_newest_model(client: ClientSettings, store: Store, name: str) -> tuple[FederationSettings, bytes]:
+    """Return a federation's settings and newest global model; raises FedbucketError unless the client can adapt it."""
+    settings = read_settings(store, name)
+    refuse_unless_personalizable(settings)
+    newest = require_newest_model(store, name)
+    require_usable(client, settings, kind_of(settings).is_fitted(store, newest))
+    return settings, store.read(str(keys.Model(name, newest)), limit=ANY_SIZE)
+
+
+def require_usable(client: ClientSettings, settings: FederationSettings, has_learned: bool) -> None:
+    """Raise FedbucketError unless the client is on the roster, and there is a trained model."""
+    if client.id not in settings.roster:
+        raise SettingsError(client.id, [f"expected a client of {settings.name}: {', '.join(settings.roster)}"])
+    if not has_learned:
+        raise NotFound(f"{settings.name} has no trained model yet: `fedbucket status` shows how far it is")
+
+
+def locate_model(folder: Path, federation: str, client: str) -> Path:
+    """Return the default place of a personalised model, given the folder of the client's settings."""
+    return folder / "models" / federation / f"personalized-{client}.safetensors"
+
+
+def refuse_overwriting(out: Path, remedy: str) -> None:
+    """Raise FedbucketError unless `out` is new or an earlier personalised model."""
+    if not out.exists():
+        return
+    with suppress(InvalidTensorFile):
+        if out.is_file() and PERSONALIZED in layout.layout_of(out.read_bytes()).metadata:
+            return
+    raise FedbucketError(f"{out} exists and is not a personalised model: {remedy}")

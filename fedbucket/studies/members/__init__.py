@@ -1,0 +1,1 @@
+"""Membership of a consortium: inviting, joining, admitting and offering tables."""

@@ -1,0 +1,83 @@
+"""The rules of `fedbucket join` on a member's table: its settings, whether it fits, and the size on its card."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedbucket.protocol.consortium.invitations import Invitation
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Guarantee, Table, read_client
+from fedbucket.studies.create.trial import declared_examples
+from fedbucket.studies.members import joining, table_drafts
+from fedbucket.studies.members.joining import Draft
+from fedbucket.studies.members.ledger_index import LedgerIndex
+from fedbucket.studies.members.member_access import open_member
+from fedbucket.studies.members.table_overview import list_stopped_studies
+from fedbucket.studies.members.used_tables import refuse_forgetting
+from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.checks.fitness import Fitness
+from fedbucket.tables.detect.file_section import place_headings
+
+
+@dataclass(frozen=True)
+class JoinRequest:
+    """What a member asks for, by the names of its settings. None keeps what its client.toml has."""
+
+    id: str | None = None
+    data: str | None = None
+    person: str | None = None
+    dataset: str | None = None
+    budget: float | None = None
+    delta: float | None = None
+    unit: str | None = None
+    min_rows: int | None = None
+    encoder: str | None = None
+
+
+def draft_member(path: Path, invitation: Invitation, request: JoinRequest, index: LedgerIndex) -> Draft:
+    """Return the client.toml at `path`, or a new one, with the requested table; raises SettingsError, LedgerError."""
+    draft = joining.draft_client(path, request.id, None if path.exists() else request.data)
+    before = draft.settings
+    draft = table_drafts.choose_table(draft, invitation.consortium, None, request.data, request.dataset)
+    if before.consortium and before.state is not None and before.list_tables() != draft.settings.list_tables():
+        refuse_forgetting(open_member(path), draft, index)
+    draft = draft.with_table_values({"person": request.person})
+    draft = joining.add_budget(draft, invitation, request.budget, request.delta, request.unit)
+    given = {"min_rows": request.min_rows, "encoder": request.encoder}
+    return draft.with_values({name: value for name, value in given.items() if value})
+
+
+def require_fit(draft: Draft, fitness: Fitness) -> None:
+    """Raise SettingsError if the table does not fit. A new table's settings are written, for its declarations."""
+    problems = fitness.problems or [f"{name!r} is missing" for name in fitness.checked.missing_columns]
+    if not problems:
+        return
+    if not draft.path.exists() or draft.table not in read_client(draft.path).list_tables():
+        draft.write()
+    remedy = f"the data do not fit the invitation's schema. Fix them or {draft.path}, and rerun. No card was written"
+    raise SettingsError(draft.own.data, [place_headings(each, draft.table) for each in (*problems, remedy)])
+
+
+def count_for_card(data: str, checked: Checked, table: Table, guarantee: Guarantee | None) -> int:
+    """Return the rows or persons to declare. Under privacy, a table without rows declares as many as one with one."""
+    if guarantee is None:
+        return declared_examples(data, checked, table, "example")
+    per_person = bool(table.person) and guarantee.unit == "person"
+    estimate = max(1, joining.estimate_examples(checked, table, per_person))
+    return declared_examples(data, checked.model_copy(update={"trained": estimate}), table, "example")
+
+
+def list_table_changes(draft: Draft, consortium: str) -> Iterator[Notice]:
+    """Yield which table the consortium gets if it is new, and which approved studies that stops."""
+    before = read_client(draft.path) if draft.path.exists() else None
+    if before is None or before.state is None:
+        return
+    if draft.table not in before.list_tables():
+        yield Notice(
+            "new-table", f"{consortium} gets the new table {draft.table!r}: {draft.own.data}.", "The others stay."
+        )
+    if before.consortium and before.list_tables() != draft.settings.list_tables():
+        yield from (
+            Notice("table-changed", text) for text in list_stopped_studies(open_member(draft.path), draft.settings)
+        )

@@ -1,0 +1,334 @@
+"""The steps of `fedbucket join`: draft client.toml, check the data, create the ledger and the key, sign the card."""
+
+import math
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, get_args
+
+import tomlkit
+from tomlkit.exceptions import TOMLKitError
+
+from fedbucket.client.data import choose_download_scratch, client_source
+from fedbucket.client.ledger.ledger import Ledger, refuse_other_unit
+from fedbucket.client.privacy.mechanisms import MECHANISMS
+from fedbucket.client.private_state import make_private, open_state
+from fedbucket.files import private_scratch, replacing
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.invitations import Card, Invitation, covered_bytes
+from fedbucket.protocol.consortium.records import MemberEntry
+from fedbucket.protocol.errors import LedgerError, SettingsError
+from fedbucket.protocol.settings import ClientSettings, Table, read_client, validate
+from fedbucket.protocol.settings.client import DEFAULT_TABLE
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.create_only import require_create_only
+from fedbucket.protocol.stores.file import FileStore
+from fedbucket.protocol.stores.urls import in_bucket
+from fedbucket.studies.members.ledger_index import IndexedLedger, LedgerIndex, data_marks
+from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.checks.fitness import FREQUENT, Fitness, assess
+from fedbucket.tables.checks.verdict import judge_table
+from fedbucket.tables.detect.file_section import update_declaration
+from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.rows.holdout import HELD_OUT
+
+_HEADING = "# One organisation's own settings, written by `fedbucket join`. They never leave it.\n"
+_DEFAULT_BUDGET = {"unit": "example", "delta": 1e-5}
+_STORES = {"state": "state", "approvals": "approvals", "masking_keys": "masking-keys"}  # setting: default folder
+
+
+@dataclass(frozen=True)
+class Draft:
+    """The text of a client.toml that is not written yet. Comments and other settings of an existing file stay.
+
+    Attributes:
+        table: the name of the table that a command works on.
+    """
+
+    path: Path
+    text: str
+    table: str = DEFAULT_TABLE
+
+    @property
+    def folder(self) -> Path:
+        """What the paths in the settings are relative to."""
+        return self.path.resolve().parent
+
+    @property
+    def settings(self) -> ClientSettings:
+        """The settings in the text; raises SettingsError."""
+        return validate(ClientSettings, tomlkit.parse(self.text).unwrap(), str(self.path))
+
+    def with_values(self, values: Mapping[str, Any]) -> "Draft":
+        """Return the draft with these top-level settings or sections."""
+        document = tomlkit.parse(self.text)
+        for name, value in values.items():
+            if document.get(name) != value:
+                document[name] = value
+        return replace(self, text=tomlkit.dumps(document))
+
+    @property
+    def own(self) -> ClientSettings:
+        """The settings with the draft's table selected."""
+        return self.settings.with_table(self.table)
+
+    def with_table_values(self, values: Mapping[str, Any]) -> "Draft":
+        """Return the draft whose table has these settings; None changes nothing. A new table gets its section."""
+        given = {name: value for name, value in values.items() if value is not None}
+        if self.table == DEFAULT_TABLE:
+            return self.with_values(given)
+        document: Any = tomlkit.parse(self.text)
+        section = document.setdefault("tables", tomlkit.table(is_super_table=True)).setdefault(self.table, {})
+        if given.get("dataset", section.get("dataset")) != section.get("dataset"):
+            section.pop("budget", None)  # it belongs to the earlier ledger
+        section.update(given)
+        return replace(self, text=tomlkit.dumps(document))
+
+    def write(self) -> None:
+        """Write the file in one step."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        with replacing(self.path) as file:
+            file.write_bytes(self.text.encode())
+
+
+def draft_client(path: Path, client: str | None, data: str | None) -> Draft:
+    """Return the client.toml at `path`, or a new one, with this id and these data; None keeps the file's.
+
+    Args:
+        data: a path relative to the working directory, a bucket URL, or any text that a task understands.
+    """
+    existing = read_client(path) if path.exists() else None
+    if existing is None and (client is None or data is None):
+        raise SettingsError(
+            str(path), ["does not exist: give --id and --data to create it, or name yours with --client"]
+        )
+    if existing is not None and existing.state is not None:
+        _refuse_change(path, "id", existing.id, client)
+    draft = Draft(path, path.read_bytes().decode("utf-8-sig") if existing else _HEADING)
+    return draft.with_table_values({"id": client, "data": data and locate_data(draft, data)})
+
+
+def locate_data(draft: Draft, data: str) -> str:
+    """Return the setting for data that a person has named: a relative path starts at the draft's folder."""
+    if not in_bucket(data) and Path(data).exists() and not Path(data).is_absolute():
+        return os.path.relpath(Path(data).resolve(), draft.folder)
+    return data
+
+
+def add_budget(
+    draft: Draft, invitation: Invitation, epsilon: float | None, delta: float | None = None, unit: str | None = None
+) -> Draft:
+    """Return the draft with a budget, by default in the invitation's unit and δ. A budget in use is never changed."""
+    settings, guarantee = draft.own, invitation.guarantee
+    given = {"epsilon": epsilon, "delta": delta, "unit": unit}
+    if settings.budget is not None and settings.state is not None:
+        for name, value in given.items():
+            _refuse_change(draft.path, f"budget.{name}", getattr(settings.budget, name), value)
+        return draft
+    if epsilon is None and settings.budget is None:
+        if guarantee is None and delta is None and unit is None:
+            return draft
+        proposed = f" The draft study costs ε = {guarantee.epsilon:g} ({guarantee.in_words})." if guarantee else ""
+        raise SettingsError(
+            "--budget", [f"is missing: the ε that all studies together may spend on these data.{proposed}"]
+        )
+    usual = settings.budget or guarantee
+    budget = usual.model_dump(include={"unit", "adjacency", "epsilon", "delta"}) if usual else dict(_DEFAULT_BUDGET)
+    if usual is None or unit not in (None, usual.unit):
+        budget["adjacency"] = "replace-one" if unit == "client" else "add-or-remove"
+    values = {"budget": budget | {name: value for name, value in given.items() if value is not None}}
+    is_shared = settings.dataset == draft.settings.dataset
+    return draft.with_values(values) if is_shared else draft.with_table_values(values)
+
+
+def add_stores(draft: Draft, given: Mapping[str, str | None]) -> Draft:
+    """Return the draft with its buckets: those it has, those `given` by setting, or folders in private/ID beside it."""
+    settings, values = draft.settings, {}
+    for name, url in given.items():
+        if url is not None:
+            values[name] = url if "://" in url else Path(url).resolve().as_uri()
+            if (current := getattr(settings, name)) is not None:
+                _refuse_change(draft.path, name, current, values[name])
+    defaults = {name: (draft.folder / "private" / settings.id / folder).as_uri() for name, folder in _STORES.items()}
+    draft = draft.with_values({name: url for name, url in defaults.items() if not getattr(settings, name)} | values)
+    if len({getattr(draft.settings, name).rstrip("/") for name in _STORES}) < len(_STORES):
+        raise SettingsError(str(draft.path), ["state, approvals and masking_keys: expected three different buckets"])
+    return draft
+
+
+def add_membership(draft: Draft, invitation: Invitation, *, relayed: bool = False) -> Draft:
+    """Return the draft with a `[[consortium]]` section; raises SettingsError if it has another one of that name."""
+    name = invitation.consortium
+    if (joined := draft.settings.membership_of(name)) is not None:
+        if (joined.id, joined.parent) != (invitation.id, invitation.parent):
+            problem = (
+                f"has joined {name} in {joined.parent}, and this invitation is for another consortium or bucket under "
+                "that name. Ask the parent why; to accept it, delete that [[consortium]] section. Nothing was changed"
+            )
+            raise SettingsError(str(draft.path), [problem])
+        return draft
+    membership = {"name": name, "id": invitation.id, "parent": invitation.parent}
+    section = tomlkit.dumps({"consortium": [membership | {"relayed": True} if relayed else membership]})
+    joining = replace(draft, text=f"{draft.text.rstrip()}\n\n{section}")
+    try:
+        tomlkit.parse(joining.text)
+    except TOMLKitError as error:
+        raise SettingsError(str(draft.path), ["consortium: expected [[consortium]] sections, not a list"]) from error
+    return joining
+
+
+def require_privacy(draft: Draft, consortium: str, is_required: bool | None) -> Draft:
+    """Return the draft whose membership accepts only mechanisms with a guarantee, or any; None changes nothing."""
+    if is_required is None:
+        return draft
+    document = tomlkit.parse(draft.text)
+    sections: Any = document["consortium"]
+    membership = next(section for section in sections if section["name"] == consortium)
+    if not is_required:
+        membership.pop("mechanisms", None)
+    elif "none" in membership.get("mechanisms", ["none"]):  # a narrower choice is kept
+        names = (get_args(guarantee.model_fields["mechanism"].annotation)[0] for guarantee in MECHANISMS)
+        membership["mechanisms"] = sorted(names)
+    return replace(draft, text=tomlkit.dumps(document))
+
+
+def limit_fallback(draft: Draft, consortium: str, epsilon: float | None) -> Draft:
+    """Return the draft whose membership has this `max_epsilon_if_masks_fail`; None changes nothing."""
+    if epsilon is None:
+        return draft
+    document: Any = tomlkit.parse(draft.text)
+    membership = next(section for section in document["consortium"] if section["name"] == consortium)
+    membership["max_epsilon_if_masks_fail"] = epsilon
+    return replace(draft, text=tomlkit.dumps(document))
+
+
+def offers_to_require_privacy(draft: Draft, consortium: str) -> bool:
+    """Return whether to ask `ASK_TO_REQUIRE_PRIVACY`: on first joining, and with a budget that could pay."""
+    return draft.own.budget is not None and draft.settings.membership_of(consortium) is None
+
+
+def offers_min_rows(draft: Draft, consortium: str) -> bool:
+    """Return whether to ask `ASK_FOR_MIN_ROWS`: the member has no minimum, and accepts studies without privacy."""
+    membership = draft.settings.membership_of(consortium)
+    accepted = membership.mechanisms if membership else None
+    return draft.settings.min_rows is None and (accepted is None or "none" in accepted)
+
+
+def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Draft, Fitness]:
+    """Return the draft with the detected `[file]` section, and how its data fit the schema. Nothing is sent.
+
+    Args:
+        is_private: whether the draft has differential privacy. The parent sees a refusal, so `judge_table` decides.
+    """
+    settings = draft.own
+    data = settings.data if in_bucket(settings.data) else os.path.normpath(draft.folder / settings.data)
+    with private_scratch(choose_download_scratch(settings)) as cache:  # the draft's folder may not exist yet
+        source = client_source(Path(), settings.model_copy(update={"data": data}), cache)
+        judge = judge_table if is_private else assess
+        fitness = judge(source, table)
+        for _ in range(2):  # another encoding can reveal more columns
+            if fitness.proposed is not None:
+                draft = replace(draft, text=update_declaration(draft.text, fitness.proposed, draft.table))
+                fitness = judge(source := Source.of(source, fitness.proposed), table)
+    return draft, fitness
+
+
+def estimate_examples(checked: Checked, table: Table, per_person: bool) -> int:
+    """Return about how many rows or persons a private study trains on, for the card.
+
+    The exact number would show the parent whom its levels, its criteria or the hold-out rule select. This one counts
+    the rows with any value in the target, or all rows if few have one.
+    """
+    count = checked.rows - checked.columns[table.target].missing
+    if per_person:
+        count = checked.persons or 0
+    if count < FREQUENT:
+        count = checked.rows
+    if not table.holds_out_rows:
+        return count
+    trained = count - count // HELD_OUT
+    margin = 0 if table.uses_sums else math.ceil(2 * math.sqrt(count))  # five standard deviations: more rows stop it
+    return min(count, trained + margin)
+
+
+def open_ledger(
+    draft: Draft, state: Store, index: LedgerIndex, random_bytes: Callable[[int], bytes], is_disjoint: bool = False
+) -> bool:
+    """Open the data set's privacy ledger unless it exists, and return whether it is new.
+
+    Args:
+        is_disjoint: whether a person has confirmed that no earlier ledger covers the persons in these data.
+
+    Raises:
+        LedgerError: these data or this private state have another ledger, or had one. Nothing was written.
+    """
+    settings = draft.own
+    assert settings.budget is not None, "only a budget needs a ledger"
+    assert settings.state is not None, "the draft has its buckets"
+    ledger, marks = Ledger(state, settings.dataset), data_marks(draft.folder, settings.data)
+    is_new = not has_ledger(state, settings.dataset)
+    if not is_new:
+        refuse_other_unit(ledger.chain().genesis, "the budget", settings.budget)
+    elif not is_disjoint:
+        _refuse_second_budget(state, index.find(marks))
+    if is_new:
+        make_private(index.folder)  # first: an index that cannot be written must not leave a ledger behind
+        require_create_only(state, "", random_bytes(6).hex())
+        ledger.open(settings.budget.unit, settings.budget.adjacency, random_bytes(32))
+    index.record(marks, IndexedLedger(client=str(draft.path.resolve()), state=settings.state, dataset=settings.dataset))
+    return is_new
+
+
+def has_ledger(state: Store, dataset: str) -> bool:
+    """Return whether private state holds a ledger of that name."""
+    return any(state.list(keys.ledger(dataset)))
+
+
+def create_folders(settings: ClientSettings) -> None:
+    """Create those of the client's private buckets that are local folders, for their owner alone."""
+    for name in _STORES:
+        if (url := getattr(settings, name)).startswith("file://") and isinstance(store := open_state(url), FileStore):
+            make_private(store.root)
+
+
+def sign_card(
+    settings: ClientSettings,
+    state: Store,
+    invitation: Invitation,
+    examples: int | None,
+    random_bytes: Callable[[int], bytes],
+    cloud: dict[str, Any] | None = None,
+) -> Card:
+    """Return the client's card, signed with its key in private state, which is created unless it exists."""
+    from fedbucket.client.consortium.private_keys import create_signing_key  # both need the extra "secure"
+    from fedbucket.protocol.consortium.signatures import verifying_key
+
+    key = create_signing_key(state, invitation.consortium, random_bytes)
+    member = MemberEntry(id=settings.id, signing_key=verifying_key(key), examples=examples, inbox=settings.inbox)
+    card = Card(consortium=invitation.consortium, id=invitation.id, member=member, cloud=cloud)
+    return card.model_copy(update={"signature": key.sign(covered_bytes(card.to_bytes(), "signature")).hex()})
+
+
+def _refuse_second_budget(state: Store, indexed: list[IndexedLedger]) -> None:
+    if indexed:
+        problem = (
+            f"these data already have a privacy ledger in {indexed[0].state}. Keep it: join with --client "
+            f"{indexed[0].client}, or with --state if it has moved, or restore it from a backup"
+        )
+    elif any(isinstance(keys.parse(info.key), keys.LedgerEntry | keys.Release) for info in state.list("")):
+        problem = (
+            f"{state.url} holds another ledger or earlier releases. Name that ledger with --dataset, or restore it"
+        )
+    else:
+        return
+    raise LedgerError(
+        f"{problem}. A new ledger would grant a second budget: add --new-ledger only if no earlier release concerned "
+        "the persons in these data. Nothing was changed"
+    )
+
+
+def _refuse_change(path: Path, name: str, current: object, given: object) -> None:
+    if given is not None and given != current:
+        problem = f"{name}: is {current}, got {given}. `join` keeps it: leave the option out, or edit the file"
+        raise SettingsError(str(path), [problem])

@@ -1,0 +1,137 @@
+"""What `start`, `status` and the console say about parties that are silent or too old."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.heartbeats import DAY, INTERVAL, Presence
+from fedbucket.protocol.consortium.liveness import Liveness, find_newer_study, list_unseen_left_out
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.versions import FIRST_VERSION, is_older
+from fedbucket.wording import series, some
+
+
+def list_unable_to_decline(store: Store, settings: FederationSettings, liveness: Liveness) -> list[str]:
+    """Return the members that are too old for a study, and probably run 0.2.0, which could not even decline it.
+
+    They have sent no heartbeat although they have functions, or have answered a round before. Any other member without
+    a heartbeat has probably not started its client yet. Members that the study leaves out count too, since 0.2.0 reads
+    every study of its consortium.
+    """
+    if not is_older(FIRST_VERSION, liveness.required_version):
+        return []
+    consortium = keys.consortium_of(settings.name) or ""
+    unknown = liveness.select_members(liveness.may_be_too_old)
+    inboxes = {entry.id: entry.inbox for entry in settings.client if entry.id in unknown}
+    inboxes |= {member.id: member.inbox for member in list_unseen_left_out(store, settings)}
+    return [client for client, inbox in inboxes.items() if inbox or _has_answered(store, consortium, client)]
+
+
+def list_side_effect_warnings(store: Store, settings: FederationSettings, liveness: Liveness) -> list[Notice]:
+    """Return a warning if one study may stop a member from deciding on others.
+
+    Version 0.2.0 can approve nothing once its consortium has a study that it cannot read, whoever takes part in that.
+    """
+    if is_older(FIRST_VERSION, liveness.required_version):
+        unknown = [member.id for member in list_unseen_left_out(store, settings)]
+        reason = f"this one needs {liveness.required_version}, even if it is left out"
+    else:
+        unknown = liveness.select_members(lambda party: party.version is None)
+        newer = find_newer_study(store, keys.consortium_of(settings.name) or "") if unknown else None
+        if newer is None:
+            return []
+        reason = f"{newer} needs a later version"
+    if not unknown:
+        return []
+    detail = f"A member that runs {FIRST_VERSION} must upgrade before it can approve any study here, because {reason}."
+    return [Notice("old-party", f"The version of {series(unknown)} is unknown.", detail)]
+
+
+def describe_last_seen(liveness: Liveness) -> str:
+    """Return when each member was last seen, the longest silence first."""
+    by_age: defaultdict[str, list[str]] = defaultdict(list)
+    for client, presence in sorted(liveness.members.items(), key=lambda item: -_age(item[1])):
+        by_age[describe_age(presence)].append(client)
+    unseen = by_age.pop(describe_age(Presence()), [])
+    if not by_age:
+        return "no member has sent a sign of life yet"
+    *earlier, (latest, others) = by_age.items()
+    parts = [f"no sign of life yet from {series(unseen)}"] if unseen else []
+    parts += [f"{series(clients)} {age}" for age, clients in earlier]
+    named = "all others" if parts else "all"
+    return "; ".join([*parts, f"{named if len(others) > 2 else series(others)} {latest}"])
+
+
+def describe_age(presence: Presence) -> str:
+    """Return when a party was last seen, such as "3 days ago"."""
+    seconds = presence.last_seen
+    if seconds is None:
+        return "never"
+    if seconds < INTERVAL:
+        return "within the last hour"
+    unit, length = ("hour", INTERVAL) if seconds < 2 * DAY else ("day", DAY)
+    amount = int(seconds // length)
+    return f"{amount} {unit}{'s' * (amount > 1)} ago"
+
+
+def format_presences(liveness: Liveness) -> Iterator[str]:
+    """Yield a line for each member and for the parent, with its last heartbeat and version; one if all agree."""
+    parties = [*liveness.members.items(), ("the parent", liveness.parent)]
+    texts = {name: _describe_presence(presence) for name, presence in parties}
+    if len(set(texts.values())) == 1:
+        yield f"Last seen ({some(list(texts), most=8)}): {texts['the parent']}"
+        return
+    width = max(map(len, texts))
+    yield "Last seen:"
+    yield from (f"  {name:<{width}}  {text}" for name, text in texts.items())
+
+
+def list_liveness_warnings(liveness: Liveness, is_waiting: bool = True) -> list[Notice]:
+    """Return a warning for the parties that are too old, may be too old, or are silent. All of them are named.
+
+    Args:
+        is_waiting: whether the study has not opened yet.
+    """
+    parties = [*liveness.members.items(), ("the parent", liveness.parent)]
+    needs = f"The study needs fedbucket {liveness.required_version}"
+    outdated = [f"{name} ({party.version})" for name, party in parties if liveness.is_too_old(party)]
+    unknown = [name for name, party in parties if liveness.may_be_too_old(party)]
+    silent = [f"{name} (last seen {describe_age(party)})" for name, party in parties if party.is_silent]
+    notices = []
+    if outdated:
+        notices.append(Notice("old-party", f"{needs}.", f"Too old, and must upgrade first: {series(outdated)}."))
+    if unknown:
+        detail = f"A party that has sent no sign of life has not started yet, or runs {FIRST_VERSION} and must upgrade."
+        notices.append(Notice("old-party", f"{needs}, and the version of {series(unknown)} is unknown.", detail))
+    if silent:
+        detail = "The study does not open while a member that it needs is silent." if is_waiting else ""
+        notices.append(
+            Notice("silent-party", f"There is no sign of life for over a day from {series(silent)}.", detail)
+        )
+    return notices
+
+
+def ask_to_propose(unable: Sequence[str]) -> str:
+    """Return the question before a study is proposed to the members of `list_unable_to_decline`."""
+    return (
+        f"{series(unable)} may still run {FIRST_VERSION}, which can neither read nor decline this study, and approves "
+        "no other until it is upgraded, even if this one leaves it out. Propose it anyway?"
+    )
+
+
+def _describe_presence(presence: Presence) -> str:
+    if presence.last_seen is None:
+        return "no sign of life yet"
+    version = f", with fedbucket {presence.version}" if presence.version else ""
+    return f"{describe_age(presence)}{version}"
+
+
+def _age(presence: Presence) -> float:
+    return float("inf") if presence.last_seen is None else presence.last_seen
+
+
+def _has_answered(store: Store, consortium: str, client: str) -> bool:
+    uploads = store.list(keys.member_uploads(consortium, client))
+    return any(isinstance(keys.parse(info.key), keys.Answer) for info in uploads)

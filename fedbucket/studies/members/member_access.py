@@ -1,0 +1,144 @@
+"""A member of a consortium as a person at a terminal reaches it, which may be less than its functions can."""
+
+import logging
+import time
+from contextlib import suppress
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+
+from fedbucket.client.consortium import copies
+from fedbucket.client.consortium.approvals import departure_reason, find_approval, find_departure, has_ended
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.tasks import list_approvable_files, read_installed, runs_encoder
+from fedbucket.client.rounds import Client
+from fedbucket.deployment.runtime.client_side import deployed, member_of
+from fedbucket.deployment.runtime.sites import has_encoder_libraries
+from fedbucket.deployment.self_hosted.retention import erase_working_files
+from fedbucket.learners.kinds import task_needs_torch
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import FedbucketError, SettingsError, UpgradeNeeded
+from fedbucket.protocol.public import is_stopped
+from fedbucket.protocol.settings import FederationSettings, read_client
+from fedbucket.protocol.stores import Store, exists, open_store
+from fedbucket.protocol.stores.memory import MemoryStore
+
+
+def open_member(path: Path) -> Member:
+    """Return the member of a client.toml, without its key store: do not relay or train with it."""
+    client = _open_client(path)
+    if not client.settings.consortium:
+        raise SettingsError(str(path), ["consortium: is missing: run `fedbucket join` with the parent's invitation"])
+    if client.settings.approvals is None:
+        raise SettingsError(str(path), ["approvals: is missing: a member of a consortium needs a bucket for it"])
+    return Member(
+        client=client,
+        approvals=open_store(client.settings.approvals, client.settings.identity),
+        masking_keys=MemoryStore(time.time),
+        clock=time.time,
+        folder=path.resolve().parent,
+        list_tasks=partial(list_approvable_files, path.resolve().parent),
+        has_torch=find_spec("torch") is not None,
+        has_encoders=has_encoder_libraries(),
+        is_array_task=lambda task: not task_needs_torch(path.resolve().parent / task),
+    )
+
+
+def study_store(member: Member, study: str) -> Store:
+    """Return the bucket in which a person reads a study, or all studies of a consortium."""
+    return member.state if member.membership(study).relayed else member.open_parent(study)
+
+
+def is_waiting(store: Store, study: str) -> bool:
+    """Return whether a study still takes decisions."""
+    return not exists(store, str(keys.Opening(study))) and not is_stopped(store, study)
+
+
+def has_finished(member: Member, study: str) -> bool:
+    """Return whether a study has ended for all clients."""
+    return exists(member.state, str(keys.Closed(study))) or exists(
+        study_store(member, study), str(keys.Finished(study))
+    )
+
+
+def refresh_study(member: Member, study: str) -> FederationSettings:
+    """Return the settings in private state, which the client will act on. Unless it is relayed, copy them first.
+
+    Raises:
+        UpgradeNeeded: this version cannot read them.
+    """
+    if member.membership(study).relayed:
+        return copies.read_copied_proposal(member, study)
+    logging.disable(logging.WARNING)  # the first copy logs a request to run the command that is running
+    try:
+        settings = copies.copy_proposal(member, study)
+    except UpgradeNeeded:
+        copies.copy_status(member, study)
+        raise
+    finally:
+        logging.disable(logging.NOTSET)
+    copies.copy_status(member, study)
+    return settings
+
+
+def read_own_decision(member: Member, study: str) -> str:
+    """Return "undecided", "approved", "withdrawn", "expired", "declined" or "declined (CODE)"."""
+    approval = find_approval(member, study)
+    if approval is not None and approval.answer != "ready":
+        return "declined" if approval.answer == "declined" else f"declined ({approval.answer})"
+    reason = departure_reason(member, study, approval)
+    if reason is None and not member.membership(study).relayed:
+        with suppress(FedbucketError, OSError):  # after a restored backup, only the parent bucket has the departure
+            reason = find_departure(member.open_parent(study), study, member.id)
+    if approval is None:
+        return reason or "undecided"
+    return "approved" if reason is None or (reason == "expired" and has_finished(member, study)) else reason
+
+
+def is_deployed(member: Member, study: str) -> bool:
+    """Return whether cloud functions or a job act for the member in a study, and not `fedbucket client run`."""
+    membership = member.membership(study)
+    return membership.relayed or read_installed(member.state, membership.name) is not None
+
+
+def erase_ended_studies(member: Member) -> None:
+    """Delete the checkpoints and embeddings of every study in which the member releases nothing more."""
+    for membership in member.client.settings.consortium:
+        erase_working_files(member.client, membership.name, partial(has_ended, member))
+
+
+def relay_decision(path: Path, member: Member, study: str) -> str | None:
+    """Send a stored decision or withdrawal to the parent now; return why not, if it is left to the client's next poll.
+
+    A member with deployed functions leaves it to them, because only they may use its key store.
+    """
+    from fedbucket.client.consortium import relay  # needs the extra "secure"
+
+    if is_deployed(member, study):
+        return "the function does that at its next sweep"
+    try:
+        acting = member_of(member.client, path.resolve().parent, str(path))
+        relay.clean_up(acting)
+        erase_ended_studies(acting)
+        if _awaits_encoder(member, study):
+            return "`fedbucket client run` does that at its next poll, once it has loaded the encoder"
+        relay.prepare_study(acting, study)
+    except (FedbucketError, OSError) as error:
+        return f"`fedbucket client run` retries at its next poll ({error})"
+    return None
+
+
+def _awaits_encoder(member: Member, study: str) -> bool:
+    """Return whether an approval needs an encoder. Only the process that answers the rounds can tell if it has that."""
+    return not has_ended(member, study) and runs_encoder(copies.read_copied_proposal(member, study))
+
+
+def describe_relay(not_sent: str | None) -> str:
+    """Return a sentence for the result of `relay_decision`."""
+    return f"The parent has not been informed yet: {not_sent}." if not_sent else "The parent has been informed."
+
+
+def _open_client(path: Path) -> Client:
+    settings = read_client(path).model_copy(update={"device": "cpu", "inbox": None})  # neither is used here
+    folder = path.resolve().parent
+    return deployed(settings, folder, folder, str(path), is_function=False)

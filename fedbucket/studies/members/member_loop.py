@@ -1,0 +1,183 @@
+"""A member of a consortium on its own machine: polls for studies, relays decisions and takes part."""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from fedbucket.aggregator.public_view import public_outcome
+from fedbucket.client.consortium import relay
+from fedbucket.client.consortium.approvals import departure_reason, find_approval
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.offers import list_own_offers, send_offers
+from fedbucket.client.rounds import Client
+from fedbucket.deployment.self_hosted.client_loop import Participation
+from fedbucket.deployment.self_hosted.health import Problem
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.offers import Offer
+from fedbucket.protocol.consortium.records import list_studies
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.endings import AS_INTENDED, FAILED
+from fedbucket.protocol.errors import FedbucketError, StoreUnavailable, UpgradeNeeded
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.records import Finished
+from fedbucket.protocol.stores import exists
+from fedbucket.protocol.visible import visible
+from fedbucket.studies.members.member_access import erase_ended_studies
+
+log = logging.getLogger(__name__)
+
+
+class MemberLoop:
+    """A member's part in all studies of its consortiums, including those that start later.
+
+    Args:
+        participate: returns what answers the rounds of one study, given that study's client.
+
+    Attributes:
+        statuses: the exit status of each study that has ended while this object polled.
+    """
+
+    def __init__(self, member: Member, participate: Callable[[Client], Participation]) -> None:
+        self._member = member
+        self._participate = participate
+        self._running: dict[str, Participation] = {}
+        self._errors: dict[str, str] = {}
+        self._problems: dict[str, Problem] = {}
+        self._is_closed: dict[str, bool] = {}
+        self._decided: set[str] = set()
+        self._sent_offers: dict[str, list[Offer]] = {}
+        self._is_clean = False
+        self._has_leftovers = True
+        self._has_progressed = True
+        self.statuses: dict[str, int] = {}
+
+    def poll(self) -> int:
+        """Do what is due in every study; return the worst exit status of this poll."""
+        self.send_heartbeats()
+        cleaned = AS_INTENDED if self._is_clean else self._guarded("clean-up", self._clean_up)
+        names = [membership.name for membership in self._member.client.settings.consortium]
+        status = _worst([cleaned, *(self._guarded(name, partial(self._poll_consortium, name)) for name in names)])
+        # Only a study that is not closed can have a key or a reservation.
+        self._is_clean = not status and all(self._is_closed.values()) and not self._has_leftovers
+        return status
+
+    def send_heartbeats(self) -> None:
+        """Show every parent that the member runs. Every poll starts with this."""
+        relay.send_heartbeats(self._member)
+
+    def take_progress(self) -> bool:
+        """Return whether a study was proposed, decided on here, answered or ended since the last call."""
+        progress = [self._has_progressed, *(each.take_progress() for each in self._running.values())]
+        self._has_progressed = False
+        return any(progress)
+
+    @property
+    def problems(self) -> list[Problem]:
+        """The current errors, of the consortiums and of the studies that have not ended."""
+        of_rounds = (problem for participation in self._running.values() for problem in participation.problems)
+        problems = (*self._problems.values(), *of_rounds)
+        return [problem for problem in problems if not self._is_closed.get(problem.subject)]
+
+    def retry(self) -> None:
+        """Let the next poll try every study that has failed or was refused, without waiting."""
+        for participation in self._running.values():
+            participation.retry()
+        self._has_progressed = True
+
+    def status_of(self, federation: str) -> int | None:
+        """Return the exit status of a study that has ended, also in an earlier process; None while it has not."""
+        if federation not in self.statuses and exists(self._member.state, str(keys.Closed(federation))):
+            with suppress(StoreUnavailable):
+                finished = find(self._member.state, str(keys.Closed(federation)), Finished)
+                assert finished is not None
+                self.statuses[federation] = self._ending_status(finished, federation)
+        return self.statuses.get(federation)
+
+    def _clean_up(self) -> int:
+        self._has_leftovers = relay.clean_up(self._member)
+        erase_ended_studies(self._member)
+        return AS_INTENDED
+
+    def _poll_consortium(self, consortium: str) -> int:
+        listed = list_studies(self._member.open_parent(consortium), consortium)
+        offered = self._guarded(f"offers to {consortium}", partial(self._send_offers, consortium))
+        for name in listed:
+            if name not in self._is_closed:
+                self._is_closed[name] = exists(self._member.state, str(keys.Closed(name)))
+                self._has_progressed = True
+        studies = [name for name in listed if not self._is_closed[name]]
+        return _worst([offered, *(self._guarded(name, partial(self._poll_study, name)) for name in studies)])
+
+    def _send_offers(self, consortium: str) -> int:
+        """Send what `fedbucket offer` could not. The parent bucket is only asked when the stored offers change."""
+        if self._member.membership(consortium).tables or consortium not in self._sent_offers:
+            offers = list_own_offers(self._member, consortium)
+            if offers != self._sent_offers.get(consortium):
+                send_offers(self._member, consortium)
+                self._sent_offers[consortium] = offers
+        return AS_INTENDED
+
+    def _poll_study(self, federation: str) -> int:
+        finished = find(self._member.open_parent(federation), str(keys.Finished(federation)), Finished)
+        if finished is None:
+            return self._take_part(federation)
+        status = self._guarded(federation, lambda: self._take_part(federation))  # reports the ending, saves the model
+        self._is_closed[federation] = relay.close_if_finished(self._member, federation)
+        erase_ended_studies(self._member)
+        self._has_progressed = True
+        if (participation := self._running.pop(federation, None)) is not None:
+            participation.evaluate_ended()
+        self.statuses[federation] = _worst([status, self._ending_status(finished, federation)])
+        return self.statuses[federation]
+
+    def _take_part(self, federation: str) -> int:
+        if (client := relay.prepare_study(self._member, federation, partial(self._note_decision, federation))) is None:
+            return AS_INTENDED
+        if federation not in self._running or self._running[federation].settings != client.settings:  # a moved task
+            self._running[federation] = self._participate(client)
+        participation = self._running[federation]
+        return FAILED if participation.has_refused else participation.once()
+
+    def _note_decision(self, federation: str) -> None:
+        self._has_progressed |= federation not in self._decided
+        self._decided.add(federation)
+
+    def _ending_status(self, finished: Finished, federation: str) -> int:
+        """Return how a study ended for this client. One that it did not approve, or left, is not its failure."""
+        approval = find_approval(self._member, federation)
+        if approval is None or approval.answer != "ready":
+            return AS_INTENDED
+        if departure_reason(self._member, federation, None):
+            return AS_INTENDED
+        parent = self._member.open_parent(federation)
+        try:
+            settings = read_settings(parent, federation)
+        except UpgradeNeeded:  # approved with a later version than this one
+            return FAILED
+        return public_outcome(parent, settings, finished.round, finished.reason, [self._member.id]).exit_status
+
+    def _guarded(self, name: str, step: Callable[[], int]) -> int:
+        """Run a step. An error is logged, once until it changes, and the next poll retries."""
+        self._problems.pop(name, None)
+        try:
+            status = step()
+        except UpgradeNeeded as error:  # no failure: the member serves its other studies
+            if self._errors.get(name) != str(error):
+                log.warning("%s", visible(str(error)))
+            self._errors[name] = str(error)
+            return AS_INTENDED
+        except FedbucketError as error:
+            message = f"{type(error).__name__}: {visible(str(error))}"
+            if self._errors.get(name) != message:
+                log.error("%s: %s; retrying at every poll", name, message)
+            self._errors[name] = message
+            self._problems[name] = Problem(subject=name, message=str(error), retry_at=0.0)
+            return FAILED
+        self._errors.pop(name, None)
+        return status
+
+
+def _worst(statuses: list[int]) -> int:
+    """Return the status that matters most: a failure, then an update that was not averaged, then a pause."""
+    return min(filter(None, statuses), default=AS_INTENDED)

@@ -1,0 +1,138 @@
+"""The parent's side of membership: creating a consortium, and publishing its member lists."""
+
+from collections.abc import Callable, Collection, Sequence
+
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.invitations import Card
+from fedbucket.protocol.consortium.records import MemberEntry, Members, list_member_lists, read_members
+from fedbucket.protocol.errors import AlreadyExists, SettingsError
+from fedbucket.protocol.settings import check_identifier, validate
+from fedbucket.protocol.stores import Store, exists
+from fedbucket.protocol.stores.create_only import require_create_only
+
+
+def draft_consortium(store: Store, name: str, random_bytes: Callable[[int], bytes]) -> Members:
+    """Return a consortium's newest member list, or an unpublished empty one with a new id.
+
+    Raises:
+        SettingsError: the name is invalid, or that of a stand-alone federation.
+    """
+    check_identifier(name)
+    if exists(store, str(keys.Settings(name))):
+        raise SettingsError("--name", [f"{name} is a stand-alone federation in {store.url}: choose another name"])
+    return read_members(store, name) or Members(consortium=name, id=random_bytes(32).hex(), members=())
+
+
+def create_consortium(store: Store, members: Members) -> None:
+    """Publish member list 0, which reserves the name, unless the consortium exists."""
+    if not list_member_lists(store, members.consortium):
+        require_create_only(store, keys.public(members.consortium), members.id[:12])
+        _publish(store, members, 0)
+
+
+def name_coordinator(members: Members, organisation: str | None) -> Members:
+    """Return the member list with the parent's organisation; None keeps the list's. Raises SettingsError."""
+    content = members.model_dump(mode="json") | {"coordinator": organisation}
+    return members if organisation is None else validate(Members, content, "--coordinator")
+
+
+def find_consortium(store: Store, name: str | None) -> Members:
+    """Return the newest member list of a consortium, or of the bucket's only one; raises SettingsError."""
+    if name is not None:
+        check_identifier(name)
+        if (members := read_members(store, name)) is not None:
+            return members
+    names = list_consortiums(store)
+    if name is None and len(names) == 1:
+        return find_consortium(store, names[0])
+    if not names:
+        raise SettingsError(store.url, ["has no consortium: check --parent, or create one with `fedbucket invite`"])
+    problem = f"has no consortium {name!r}" if name else "has several consortiums: choose one with --consortium"
+    raise SettingsError(store.url, [f"{problem}; it has {', '.join(names)}"])
+
+
+def list_consortiums(store: Store) -> list[str]:
+    """Return the names of a parent bucket's consortiums, sorted."""
+    return sorted(folder for folder in store.folders() if list_member_lists(store, folder))
+
+
+def change_members(
+    current: Members, cards: Sequence[Card], replaced: Collection[str] = (), removed: Collection[str] = ()
+) -> Members:
+    """Return the member list with these cards, and without the removed members. Nothing is published.
+
+    Args:
+        replaced: the members whose card may have a new signing key.
+
+    Raises:
+        SettingsError: with every card or id that cannot be accepted.
+    """
+    entries = {member.id: member for member in current.members}
+    ids = [card.member.id for card in cards]
+    problems = [problem for card in cards if (problem := _refuse_card(current, card, replaced))]
+    problems += [
+        f"{client}: expected one card, got {ids.count(client)} that differ"
+        for client in sorted(set(ids))
+        if len({card.member for card in cards if card.member.id == client}) > 1
+    ]
+    problems += [f"--remove {client}: is not a member" for client in removed if client not in entries]
+    problems += [f"--remove {client}: its card is given too" for client in removed if client in ids]
+    problems += [f"--replace {client}: expected its new card" for client in replaced if client not in ids]
+    if problems:
+        raise SettingsError(current.consortium, [*problems, "nothing was changed"])
+    entries |= {card.member.id: card.member for card in cards}
+    kept = [entry.model_dump() for client, entry in sorted(entries.items()) if client not in removed]
+    return validate(Members, current.model_dump() | {"members": kept}, current.consortium)
+
+
+def publish_members(store: Store, current: Members, changed: Members) -> None:
+    """Publish the list that follows `current`, unless nothing has changed; raises SettingsError after a race."""
+    if changed == current:
+        return
+    number = list_member_lists(store, current.consortium)[-1].number
+    if read_members(store, current.consortium) != current:
+        raise _changed_meanwhile(current)
+    _publish(store, changed, number + 1)
+
+
+def describe_changes(current: Members, changed: Members) -> list[str]:
+    """Return one line for each member of either list."""
+    before, after = ({member.id: member for member in each.members} for each in (current, changed))
+    return [f"{client}: {_describe(before.get(client), after.get(client))}" for client in sorted(before | after)]
+
+
+def _describe(before: MemberEntry | None, after: MemberEntry | None) -> str:
+    if after is None:
+        return "removed"
+    if before is None:
+        change = "admitted"
+    elif before.signing_key != after.signing_key:
+        change = "new signing key"
+    else:
+        change = "unchanged" if before == after else "updated"
+    inbox = f"inbox {after.inbox}" if after.inbox else "no inbox"
+    return f"{change} ({after.examples or 'no'} declared examples, {inbox})"
+
+
+def _refuse_card(current: Members, card: Card, replaced: Collection[str]) -> str | None:
+    client, key = card.member.id, card.member.signing_key
+    if (card.consortium, card.id) != (current.consortium, current.id):
+        other = repr(card.consortium) if card.consortium != current.consortium else "of the same name"
+        return f"{client}: its card is for another consortium, {other}: send it this consortium's invitation"
+    if current.signing_keys.get(client, key) != key and client not in replaced:
+        return (
+            f"{client}: is a member with another signing key. Confirm with its people that the card is theirs, then "
+            f"add --replace {client}"
+        )
+    return None
+
+
+def _publish(store: Store, members: Members, number: int) -> None:
+    try:
+        store.create(str(keys.Members(members.consortium, number)), members.to_bytes())
+    except AlreadyExists as error:
+        raise _changed_meanwhile(members) from error
+
+
+def _changed_meanwhile(members: Members) -> SettingsError:
+    return SettingsError(members.consortium, ["another command has just changed the member list: rerun this one"])

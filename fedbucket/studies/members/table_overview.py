@@ -1,0 +1,85 @@
+"""A member's tables, with their ledgers and the consortiums to which each is offered."""
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from fedbucket.client.consortium.approvals import has_ended, list_approvals
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.offers import list_own_offers
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.offers import Offer
+from fedbucket.protocol.errors import UpgradeNeeded
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import ClientSettings
+from fedbucket.protocol.settings.client import DEFAULT_TABLE
+from fedbucket.protocol.stores import exists
+from fedbucket.studies.members.table_review import describe_changes, review_table
+
+
+@dataclass(frozen=True)
+class MemberTable:
+    """One table of a member.
+
+    Attributes:
+        name: the member's own; "default" for `data`.
+        person: its declared person column.
+        default_in: the consortiums in which it answers the studies that name no table.
+        offers: under which labels, and with which declared sizes, it is offered.
+    """
+
+    name: str
+    source: str
+    ledger: str
+    person: str | None
+    default_in: tuple[str, ...]
+    offers: tuple[Offer, ...]
+
+    def describe_use(self) -> str:
+        """Return which studies the table answers."""
+        uses = [f"the default in {consortium}" for consortium in self.default_in]
+        uses += [f"{offer.in_words} in {offer.consortium}" for offer in self.offers]
+        return "; ".join(uses) or "not offered"
+
+
+def list_member_tables(member: Member) -> list[MemberTable]:
+    """Return a member's tables, the default one first. Only its own buckets are read, and no table."""
+    client = member.client.settings
+    offers = [
+        (membership.tables.get(offer.table), offer)
+        for membership in client.consortium
+        for offer in list_own_offers(member, membership.name)
+        if offer.examples is not None
+    ]
+    return [
+        MemberTable(
+            name=name,
+            source=table.data,
+            ledger=table.dataset or client.dataset,
+            person=table.person,
+            default_in=tuple(each.name for each in client.consortium if (each.default_table or DEFAULT_TABLE) == name),
+            offers=tuple(offer for own_name, offer in offers if own_name == name),
+        )
+        for name, table in client.list_tables().items()
+    ]
+
+
+def list_stopped_studies(member: Member, changed: ClientSettings | None = None) -> list[str]:
+    """Return a sentence for each approved study whose table has another source, ledger or person column.
+
+    No table is read.
+
+    Args:
+        changed: settings that are about to replace the member's.
+    """
+    if changed is not None:
+        member = replace(member, client=replace(member.client, settings=changed))
+    sentences = []
+    for membership in member.client.settings.consortium:
+        for approval in list_approvals(member, membership.name):
+            name = approval.federation
+            if has_ended(member, name) or exists(member.state, str(keys.Finished(name))):
+                continue
+            with suppress(UpgradeNeeded):
+                review = review_table(member, read_settings(member.state, name), with_query=False)
+                sentences += [f"{name}: {text}" for text in [describe_changes(review, name)] if text]
+    return sentences

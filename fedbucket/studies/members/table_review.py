@@ -1,0 +1,128 @@
+"""The table that would answer a study, as a person reviews it, and whether it has changed since its approval."""
+
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+from fedbucket.client.consortium import bindings
+from fedbucket.client.consortium.approvals import find_approval, has_ended
+from fedbucket.client.consortium.bindings import BoundTable
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.table_choice import describe_other_person, find_table_name
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+from fedbucket.protocol.settings.client import DEFAULT_TABLE
+
+
+@dataclass(frozen=True)
+class TableReview:
+    """A study's table at one member.
+
+    Attributes:
+        label: the name by which the study asks for a table; None if it names none.
+        current: the member's table that answers now; None if it offers none under that label.
+        person: the person column that the member has declared for it.
+        approved: the table for which the approval holds; None without an approval.
+        changes: how `current` differs from it, while the approval is in force. The client then sends nothing.
+        can_confirm: whether a person may still confirm a change: the approval is in force, and nothing was released.
+        renamed: by a column's name in the study, the other name that client.toml declares for it in the table.
+        other_person: the approved study's person column, if the member has since declared another. The client then
+            sends nothing, and no confirmation changes that.
+    """
+
+    label: str | None
+    current: BoundTable | None
+    person: str | None = None
+    approved: BoundTable | None = None
+    changes: tuple[str, ...] = ()
+    can_confirm: bool = False
+    renamed: dict[str, str] = field(default_factory=dict)
+    other_person: str | None = None
+
+
+def review_table(member: Member, settings: FederationSettings, *, with_query: bool) -> TableReview:
+    """Return a study's table at a member.
+
+    Args:
+        with_query: whether to read from the table which query made it. An unreadable table is no error.
+    """
+    label = settings.study.table if settings.study else None
+    name = find_table_name(member.client.settings, settings)
+    current = _observe(member, settings, with_query) if name else None
+    person = member.client.settings.with_table(name).person if name else None
+    renamed = _list_renamed(member.client.settings.with_table(name), settings) if name else {}
+    review = TableReview(label, current, person, renamed=renamed)
+    approval = find_approval(member, settings.name)
+    if approval is None or approval.answer != "ready":
+        return review
+    approved = bindings.find_bound_table(member, settings.name)
+    if has_ended(member, settings.name):
+        return replace(review, approved=approved)
+    if current is None:
+        return replace(review, approved=approved, changes=("it is no longer offered",))
+    changes = bindings.list_changes(approved, current, member.folder) if approved else []
+    can_confirm = not bindings.has_released(member, settings.name)
+    other_person = _find_other_person(member.client.settings.with_table(current.name), settings)
+    return replace(
+        review, approved=approved, changes=tuple(changes), can_confirm=can_confirm, other_person=other_person
+    )
+
+
+def _find_other_person(client: ClientSettings, settings: FederationSettings) -> str | None:
+    if settings.table is None or describe_other_person(client, settings) is None:
+        return None
+    return settings.table.person
+
+
+def _list_renamed(client: ClientSettings, settings: FederationSettings) -> dict[str, str]:
+    if client.file is None or settings.table is None:
+        return {}
+    own_names = {name: client.file.column(name).name for name in settings.table.read_columns}
+    return {name: own for name, own in own_names.items() if own and own != name}
+
+
+def describe_table(review: TableReview) -> Iterator[str]:
+    """Yield the table's part of a review. It holds nothing that was counted in the data."""
+    table = review.current if review.changes or review.approved is None else review.approved
+    if table is not None:
+        yield _name_table(review, table)
+    if review.renamed:
+        pairs = (f"{name!r} from {own!r}" for name, own in review.renamed.items())
+        yield f"As client.toml declares, it reads {', '.join(pairs)}."
+
+
+def describe_changes(review: TableReview, study: str) -> str | None:
+    """Return why the client sends nothing for an approved study, and what to do; None if its table is unchanged."""
+    if review.other_person:
+        difference = f"the study identifies persons by {review.other_person!r}, and the table now by {review.person!r}"
+        return f"Nothing is sent, because {difference}. {bindings.describe_remedy(study, is_released=True)}"
+    if not review.changes:
+        return None
+    remedy = bindings.describe_remedy(study, is_released=not review.can_confirm)
+    return f"Nothing is sent, because the table has changed since the approval: {'; '.join(review.changes)}. {remedy}"
+
+
+def table_json(review: TableReview) -> dict[str, Any]:
+    """Return the field `table` of `approve --json`."""
+    tables = {"current": review.current, "approved": review.approved}
+    return asdict(review) | {name: table and table.model_dump() for name, table in tables.items()}
+
+
+def _name_table(review: TableReview, table: BoundTable) -> str:
+    own = "Your default table" if table.name == DEFAULT_TABLE else f"Your table {table.name!r}"
+    asked = f", offered as {review.label!r}" if review.label not in (None, table.name) else ""
+    facts = [table.source]
+    if table.sheet:
+        facts.append(f"sheet {table.sheet!r}")
+    if table.query_sha256:
+        facts.append(bindings.describe_query(table))
+    if review.person:
+        facts.append(f"with persons by {review.person!r}")
+    return f"{own}{asked}: {', '.join(facts)}; ledger {table.ledger!r}. An approval holds for this table only."
+
+
+def _observe(member: Member, settings: FederationSettings, with_query: bool) -> BoundTable:
+    try:
+        return bindings.observe_table(member, settings, with_query=with_query)
+    except (FedbucketError, OSError):  # an approver may lack access to the data
+        return bindings.observe_table(member, settings, with_query=False)

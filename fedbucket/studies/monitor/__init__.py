@@ -1,0 +1,1 @@
+"""The status and privacy spending of running studies, and stopping a study."""

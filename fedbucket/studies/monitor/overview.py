@@ -1,0 +1,342 @@
+"""An overview of many federations: those in a parent bucket, or those that a client has agreed to."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Literal
+
+from fedbucket.aggregator.inspection import Status
+from fedbucket.client.consortium.approvals import find_approval
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.ledger.chain import Charge, Genesis
+from fedbucket.client.ledger.forecast import describe_shortfall
+from fedbucket.client.ledger.ledger import Ledger, refuse_other_unit
+from fedbucket.client.ledger.without_dp import list_without_dp
+from fedbucket.client.private_state import require_state
+from fedbucket.learners.results.study import StudyResult
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import Opening, list_studies
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.endings import AS_INTENDED, ending
+from fedbucket.protocol.errors import FedbucketError, NotFound, UpgradeNeeded
+from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.notices import list_warning_texts
+from fedbucket.protocol.public import list_federations, newest_model, read_rejections, read_settings
+from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, read_client
+from fedbucket.protocol.stores import Store, exists, open_store
+from fedbucket.reports.content.bucket import read_assessment
+from fedbucket.reports.content.decisions import list_exceptions
+from fedbucket.reports.content.reader import read_findings
+from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.reports.render.text import mark_notices, one_line
+from fedbucket.reports.runs.client_buckets import is_client_file
+from fedbucket.reports.runs.watch import status_of
+from fedbucket.studies.approve.review_notices import warn_of_custom_code
+from fedbucket.studies.budget.balances import Balance, list_studies_without_dp, read_balance, read_balances
+from fedbucket.studies.members.member_access import open_member, read_own_decision, study_store
+from fedbucket.studies.members.table_review import describe_changes, review_table
+from fedbucket.studies.propose.start import count_initial_weights
+from fedbucket.wording import count, ranges, sentence
+
+State = Literal[
+    "not started",
+    "waiting",
+    "running",
+    "stopping",
+    "finished",
+    "stopped",
+    "declined",
+    "unapproved",
+    "failed",
+    "unreadable",
+]
+
+
+@dataclass(frozen=True)
+class Study:
+    """One federation in an overview.
+
+    Attributes:
+        round, rounds: the number of closed rounds, and of planned ones.
+        result: how it ended and what went wrong, or why it cannot be read.
+        charged_rounds: in a client's overview, the rounds for which its ledger was charged.
+        budget_warning: in a client's overview, why its budget cannot finish the federation.
+        decision, rejected: in a client's overview, as in `OwnPart`.
+        table: the name by which a study asks for an offered table.
+        own_table: in a member's overview, its own name of the table that answers; None if it offers none.
+        table_warning: in a member's overview, how the table has changed since its approval, and what to do.
+        terms_warning: how many warnings the settings give, unless the study has an answer with its own.
+    """
+
+    federation: str
+    state: State
+    round: int | None = None
+    rounds: int | None = None
+    result: str | None = None
+    charged_rounds: int | None = None
+    budget_warning: str | None = None
+    decision: str | None = None
+    rejected: dict[int, str] = field(default_factory=dict)
+    table: str | None = None
+    own_table: str | None = None
+    table_warning: str | None = None
+    terms_warning: str | None = None
+
+
+@dataclass(frozen=True)
+class StudyDetails:
+    """A federation's entry, with what it was made from. A part is None if it could not be read.
+
+    Attributes:
+        findings: of a finished study.
+        proposed_at: seconds since 1970, by the store's clock.
+        upgrade: the error of a study that needs a later version.
+    """
+
+    study: Study
+    settings: FederationSettings | None = None
+    status: Status | None = None
+    findings: StudyResult | None = None
+    proposed_at: float | None = None
+    upgrade: UpgradeNeeded | None = None
+
+    @property
+    def has_results(self) -> bool:
+        """Whether it has ended after at least one round."""
+        return self.status is not None and bool(self.status.finished and self.status.round)
+
+
+ReadDetails = Callable[[Store, str, str | None], StudyDetails]
+"""`read_details`, or the same with a memory."""
+
+
+@dataclass(frozen=True)
+class OwnPart:
+    """What concerns one client in a federation.
+
+    Attributes:
+        decision: its own on a study, as `read_own_decision` returns it; None for a stand-alone federation.
+        rejected: by round, from 0, the code with which its update was rejected.
+    """
+
+    client: str
+    decision: str | None
+    rejected: dict[int, str]
+
+
+def list_bucket_studies(store: Store) -> list[Study]:
+    """Return every federation in a parent bucket, by name."""
+    return [read_study(store, name) for name in sorted(list_federations(store))]
+
+
+def read_client_overview(path: Path) -> tuple[list[Study], list[Balance]]:
+    """Return a client's federations and studies, and the balance of each of its ledgers."""
+    balances = read_own_balances(path)
+    found = list_agreed_federations(path)
+    if read_client(path).consortium:
+        found += list_member_studies(open_member(path), balances)
+    return [details.study for details in found], balances
+
+
+def read_own_balances(path: Path) -> list[Balance]:
+    """Return the balance of each of a client's ledgers."""
+    client = read_client(path)
+    if client.consortium:
+        return read_balances(open_member(path))
+    return [read_balance(require_state(path, client), client.dataset, client.budget)] if client.budget else []
+
+
+def list_agreed_federations(path: Path) -> list[StudyDetails]:
+    """Return the stand-alone federations that a client has agreed to."""
+    client, ledger = read_client(path), None
+    if client.budget and client.agreement:
+        chain = Ledger(require_state(path, client), client.dataset).chain()
+        ledger = chain.genesis, [*chain.charges.values(), *chain.reserved_charges()]
+    return [_read_agreed_federation(client, agreement, ledger) for agreement in client.agreement]
+
+
+def read_without_dp(path: Path) -> list[str]:
+    """Return what a client's data have served without differential privacy. It needs no budget and no consortium."""
+    client = read_client(path)
+    if client.consortium:
+        return list_studies_without_dp(open_member(path))
+    return list_without_dp(require_state(path, client), client.dataset) if client.state else []
+
+
+def read_study(store: Store, name: str) -> Study:
+    """Return one federation's entry. An error is reported in the entry, so that it does not hide the others."""
+    return read_details(store, name, None).study
+
+
+def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
+    """Return what `read_study` does, with its sources, and with the rejected updates of `client` if one is given."""
+    settings = proposed_at = None
+    try:
+        if consortium_of(name) is None and newest_model(store, name) is None:
+            return StudyDetails(Study(name, "not started"))
+        proposed_at = store.stat(str(keys.Settings(name))).created
+        settings = read_settings(store, name)
+        status = status_of(store, name, None)
+        findings = _read_findings(store, settings, status)
+        rejected = _read_codes(store, name, client) if client else {}
+    except FedbucketError as error:
+        upgrade = error if isinstance(error, UpgradeNeeded) else None
+        return StudyDetails(Study(name, "unreadable", result=str(error)), settings, None, None, proposed_at, upgrade)
+    table = settings.study.table if settings.study else None
+    result = _describe_result(status, findings)
+    study = Study(name, _state(status), status.round, status.rounds, result, rejected=rejected, table=table)
+    if findings is None:
+        study = replace(study, terms_warning=_mark_terms(store, settings))
+    return StudyDetails(study, settings, status, findings, proposed_at)
+
+
+def _read_agreed_federation(
+    client: ClientSettings, agreement: Agreement, ledger: tuple[Genesis, list[Charge]] | None
+) -> StudyDetails:
+    """Return the entry of a federation that the client has agreed to, with what it has cost and will cost."""
+    name = agreement.federation
+    try:
+        if agreement.parent is None:
+            raise NotFound("the agreement has no `parent`")
+        details = read_details(open_store(agreement.parent, client.identity), name, client.id)
+        if ledger is None:
+            return details
+        study, settings, (genesis, charges) = details.study, details.settings, ledger
+        paid = [charge.round for charge in charges if charge.federation == name]
+        warning = None
+        if study.state == "running" and settings is not None and settings.guarantee is not None:
+            refuse_other_unit(genesis, f"the federation {name}", settings.guarantee)
+            first = max([study.round or 0, *(round_ + 1 for round_ in paid)])
+            warning = describe_shortfall(client, settings, genesis, charges, first)
+    except FedbucketError as error:
+        return StudyDetails(Study(name, "unreadable", result=str(error)))
+    return replace(details, study=replace(study, charged_rounds=len(paid), budget_warning=warning))
+
+
+def list_member_studies(
+    member: Member, balances: Sequence[Balance], read: ReadDetails = read_details
+) -> list[StudyDetails]:
+    """Return the studies that have a member on their roster, with its own part in each."""
+    studies = []
+    for membership in member.client.settings.consortium:
+        try:
+            store = study_store(member, membership.name)
+            names = list_studies(store, membership.name)
+        except (FedbucketError, OSError) as error:
+            studies.append(StudyDetails(Study(membership.name, "unreadable", result=str(error))))
+            continue
+        found = (read(store, name, member.id) for name in names)
+        own = (details for details in found if _concerns(details, member.id))
+        studies += (replace(details, study=_add_own_part(member, store, details, balances)) for details in own)
+    return studies
+
+
+def read_own_part(path: Path, store: Store, name: str) -> OwnPart:
+    """Return the part of the client.toml at `path` in the federation `name` of `store`."""
+    client = read_client(path).id
+    decision = read_own_decision(open_member(path), name) if consortium_of(name) else None
+    return OwnPart(client, decision, _read_codes(store, name, client))
+
+
+def describe_own_part(place: str, store: Store, name: str) -> list[str]:
+    """Return `read_own_part` as lines; none unless `place` is a client.toml."""
+    if not is_client_file(place):
+        return []
+    own = read_own_part(Path(place), store, name)
+    decision = [f"your decision: {own.decision}"] if own.decision else []
+    return decision + describe_rejections(own.rejected)
+
+
+def describe_rejections(codes: Mapping[int, str]) -> list[str]:
+    """Return one sentence per rejection code. Rounds count from 1, as progress does."""
+    rounds = {code: [round_ + 1 for round_ in codes if codes[round_] == code] for code in codes.values()}
+    return [f"your update was rejected in round {ranges(numbers)}: {code}" for code, numbers in rounds.items()]
+
+
+def _concerns(details: StudyDetails, client: str) -> bool:
+    if details.upgrade is not None:
+        return details.upgrade.concerns(client)
+    return details.settings is None or details.settings.entry(client) is not None
+
+
+def _add_own_part(member: Member, store: Store, details: StudyDetails, balances: Sequence[Balance]) -> Study:
+    study, name = details.study, details.study.federation
+    if details.upgrade is not None:
+        state, decision = _read_newer_state(store, name), read_own_decision(member, name)
+        advice = ", or run `fedbucket approve --decline`" if (state, decision) == ("waiting", "undecided") else ""
+        return Study(name, state, result=f"{details.upgrade}{advice}", decision=decision)
+    if details.settings is None:
+        return study
+    try:
+        approval = find_approval(member, name)
+        is_open = approval is not None and study.state in {"waiting", "running"}
+        is_partial = approval is not None and approval.rounds and is_open
+        table = review_table(member, details.settings, with_query=is_open)
+        answering = table.approved or table.current
+        return replace(
+            study,
+            decision=read_own_decision(member, name),
+            charged_rounds=sum(balance.charged_rounds.get(name, 0) for balance in balances),
+            budget_warning=f"only {approval.rounds} rounds are reserved" if approval and is_partial else None,
+            own_table=answering.name if answering else None,
+            table_warning=describe_changes(table, name) if is_open else None,
+        )
+    except FedbucketError as error:
+        return Study(name, "unreadable", result=str(error))
+
+
+def _read_newer_state(store: Store, name: str) -> State:
+    """Return the state of a study whose settings need a later version, as far as its other objects show it."""
+    opening = find(store, str(keys.Opening(name)), Opening)
+    if opening is None:
+        return "waiting"
+    if opening.outcome != "started":
+        return opening.outcome
+    return "finished" if exists(store, str(keys.Finished(name))) else "running"
+
+
+def _read_codes(store: Store, name: str, client: str) -> dict[int, str]:
+    return {round_: str(code) for round_, code in read_rejections(store, name, client).items()}
+
+
+def _mark_terms(store: Store, settings: FederationSettings) -> str | None:
+    if settings.study is None:
+        return None
+    try:
+        notices = list_study_notices(settings, weights=count_initial_weights(store, settings))
+    except FedbucketError as error:  # such as a table that is too wide for its model
+        return str(error)
+    warnings = list_warning_texts([*notices, *warn_of_custom_code(settings)])
+    return f"{count(len(warnings), 'warning')} on its terms" if warnings else None
+
+
+def _read_findings(store: Store, settings: FederationSettings, status: Status) -> StudyResult | None:
+    if status.outcome is None or not status.round:
+        return None
+    return read_findings(settings, read_assessment(store, settings, status.round), status.outcome.fitted)
+
+
+def _describe_result(status: Status, findings: StudyResult | None) -> str | None:
+    """Return how a study ended, its answer with the number of warnings that qualify it, and who took no part."""
+    parts = ["; ".join(list_exceptions(status.decisions, status.missing))]
+    if findings is not None and findings.answer is not None:
+        marks = "; ".join(mark_notices(findings.notices))
+        parts.insert(0, one_line(str(findings.answer)).removesuffix(".") + (f" ({marks})" if marks else ""))
+    elif findings is not None:
+        parts.insert(0, sentence("; ".join(mark_notices(findings.notices))))
+    if outcome := status.outcome:
+        parts = [ending(outcome.rounds, outcome.reason), *parts, outcome.warning or ""]
+    return ". ".join(filter(None, parts)) or None
+
+
+def _state(status: Status) -> State:
+    if status.outcome is None:
+        return "stopping" if status.stopping else "waiting" if status.waiting else "running"
+    if status.finished == "declined":
+        return "declined"
+    if status.finished == "unapproved":
+        return "unapproved"
+    if status.finished == "stopped":
+        return "stopped"
+    has_model = replace(status.outcome, never_averaged={}).exit_status == AS_INTENDED and status.outcome.learned
+    return "finished" if has_model else "failed"

@@ -1,0 +1,96 @@
+"""What a consortium's studies have spent, as far as its coordinator can know. Members' ledgers are private."""
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from fedbucket.learners.sums.plans import spent_share
+from fedbucket.protocol.endings import DISCARDING
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
+from fedbucket.protocol.settings import FederationSettings, Guarantee
+from fedbucket.studies.budget.budget_text import format_epsilon
+from fedbucket.studies.monitor.overview import StudyDetails
+
+_Cost = tuple[Guarantee, float]  # a study's guarantee, and the share of it that its closed rounds have spent
+
+
+@dataclass(frozen=True)
+class Total:
+    """A lower bound of what a member that has answered every round of some studies has spent, for one unit.
+
+    Attributes:
+        terms: the guarantee whose unit and δ apply.
+    """
+
+    epsilon: float
+    terms: Guarantee
+    studies: int
+
+    def __str__(self) -> str:
+        return format_epsilon(f"{math.floor(10 * self.epsilon + 1e-6) / 10:.1f}", self.terms)
+
+
+@dataclass(frozen=True)
+class TableSpending:
+    """The studies on one offered table.
+
+    Attributes:
+        table: its label; None for the tables that members joined with.
+        totals: one for each unit, because the ε of different units do not add up.
+        without_dp: the studies that have started without differential privacy.
+    """
+
+    table: str | None
+    totals: tuple[Total, ...]
+    without_dp: tuple[str, ...]
+
+
+def sum_spending(studies: Iterable[StudyDetails], proposed: FederationSettings | None = None) -> list[TableSpending]:
+    """Return the spending on each table of one consortium.
+
+    Args:
+        proposed: a study to count as if it had run.
+    """
+    costs: defaultdict[str | None, list[_Cost]] = defaultdict(list)
+    without_dp: defaultdict[str | None, list[str]] = defaultdict(list)
+    started = [(each.settings, _count_spent_rounds(each)) for each in studies if _has_started(each)]
+    for settings, rounds in [*started, (proposed, proposed.total_rounds if proposed else 0)]:
+        if settings is None or settings.study is None:
+            continue
+        if settings.guarantee is None:
+            without_dp[settings.study.table].append(settings.name)
+        elif rounds:
+            costs[settings.study.table].append((settings.guarantee, spent_share(settings, range(rounds))))
+    tables = sorted(costs.keys() | without_dp.keys(), key=lambda table: table or "")
+    return [TableSpending(table, _add_by_unit(costs[table]), tuple(without_dp[table])) for table in tables]
+
+
+def _has_started(details: StudyDetails) -> bool:
+    status = details.status
+    return status is not None and not status.waiting and (_count_spent_rounds(details) > 0 or not status.finished)
+
+
+def _count_spent_rounds(details: StudyDetails) -> int:
+    assert details.status is not None, "only a readable study is counted"
+    return max(0, details.status.round - (details.status.finished in DISCARDING))
+
+
+def _add_by_unit(costs: Sequence[_Cost]) -> tuple[Total, ...]:
+    by_unit: defaultdict[tuple[str, str], list[_Cost]] = defaultdict(list)
+    for guarantee, share in costs:
+        by_unit[guarantee.unit, guarantee.adjacency].append((guarantee, share))
+    return tuple(map(_add, by_unit.values()))
+
+
+def _add(costs: Sequence[_Cost]) -> Total:
+    """Gaussian studies compose by μ². Of studies with DP-SGD, which have no μ, only the largest complete one counts."""
+    terms = max((guarantee for guarantee, _ in costs), key=lambda guarantee: guarantee.delta)
+    squares, others = 0.0, [0.0]
+    for guarantee, share in costs:
+        if guarantee.epsilon_after(1.0) is not None:
+            squares += share * gaussian_mu(guarantee.epsilon, guarantee.delta) ** 2
+        elif share == 1 and guarantee.delta == terms.delta:
+            others.append(guarantee.epsilon)
+    composed = gaussian_epsilon(math.sqrt(squares), terms.delta) if squares else 0.0
+    return Total(max(composed, *others), terms, len(costs))

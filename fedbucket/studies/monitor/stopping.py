@@ -1,0 +1,39 @@
+"""The parent ends a federation or a study early."""
+
+from fedbucket.aggregator.rounds import Parent, request_stop
+from fedbucket.deployment.self_hosted.parent_loop import finish_stopped
+from fedbucket.protocol.endings import ending
+from fedbucket.protocol.errors import AccessDenied, NotFound
+from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.public import final_reason, newest_model, open_model, read_settings
+from fedbucket.protocol.settings import ParentSettings
+from fedbucket.protocol.stores import Store, open_store
+
+
+def ask_to_stop(name: str) -> str:
+    """Return the question that precedes a stop."""
+    return f"Stop {name}? It cannot be resumed."
+
+
+def stop_federation(store: Store, name: str, url: str) -> str | None:
+    """Request the stop and commit the final model; return why not, if the caller may only request it.
+
+    Args:
+        url: that of `store`.
+    """
+    request_stop(store, read_settings(store, name))
+    try:
+        finish_stopped(Parent(store, open_store, ParentSettings(bucket=url).time_limit), name)
+    except AccessDenied as error:
+        return str(error)
+    return None
+
+
+def describe_ending(store: Store, name: str) -> str | None:
+    """Return how the federation ended; None while it runs."""
+    if (newest := newest_model(store, name)) is None:
+        if consortium_of(name):
+            return None
+        raise NotFound(f"{name} in {store.url} has settings but no model yet: it was not started")
+    reason = final_reason(open_model(store, name, newest))
+    return ending(newest, reason) if reason else None

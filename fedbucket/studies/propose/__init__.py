@@ -1,0 +1,1 @@
+"""Preparing a study from a draft, and starting it or proposing it to a consortium."""

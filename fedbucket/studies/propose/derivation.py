@@ -1,0 +1,104 @@
+"""The rules of a study that is derived from an earlier one (`start --from`)."""
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from fedbucket.learners.proposals.options import FittedModel
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.offers import read_offers
+from fedbucket.protocol.consortium.records import Members, list_studies, read_members
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.errors import FedbucketError, RunStopped, SettingsError
+from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.records import Finished
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.studies.propose.changes import Change, describe_changes
+from fedbucket.studies.propose.protection import list_weakenings
+from fedbucket.studies.propose.study_plan import StudyPlan, StudyRequest, plan_next_study
+
+
+@dataclass(frozen=True)
+class Derivation:
+    """A planned study beside the one that it is derived from. Nothing is published."""
+
+    earlier: FederationSettings
+    plan: StudyPlan
+
+    @property
+    def changes(self) -> list[Change]:
+        """What differs."""
+        return describe_changes(self.earlier, self.plan.settings)
+
+    @property
+    def weakening(self) -> Notice | None:
+        """How its protection is weaker; None if it is not."""
+        settings = self.plan.settings
+        weakenings = list_weakenings(self.earlier, settings)
+        if not weakenings:
+            return None
+        return Notice(
+            "weaker-protection",
+            f"{settings.name} has weaker protection than {self.earlier.name}: {'; '.join(weakenings)}.",
+        )
+
+    def check_protection(self, allow_weaker: bool) -> None:
+        """Raise FedbucketError if the protection is weaker, unless that is allowed."""
+        if self.weakening is not None and not allow_weaker:
+            lines = [str(self.weakening), *_explain_shared_noise(self.earlier, self.plan.settings)]
+            raise FedbucketError(
+                "\n".join([*lines, "Nothing was published. To propose it anyway, add --allow-weaker."])
+            )
+
+
+def read_study(store: Store, members: Members, study: str) -> FederationSettings:
+    """Return the settings of a study, given with or without its consortium; raises SettingsError."""
+    name = study if keys.consortium_of(study) else keys.study_name(members.consortium, study)
+    if name not in (studies := list_studies(store, members.consortium)):
+        raise SettingsError("STUDY", [f"{name} is not a study in {store.url}; it has {', '.join(studies) or 'none'}"])
+    return read_settings(store, name)
+
+
+def read_final_model(store: Store, members: Members, study: str) -> FittedModel:
+    """Return the model of a finished study; raises SettingsError or RunStopped."""
+    earlier = read_study(store, members, study)
+    finished = find(store, str(keys.Finished(earlier.name)), Finished)
+    if finished is None:
+        raise RunStopped(f"{earlier.name} has not finished, so it has no final model: see `fedbucket status`")
+    return FittedModel(store.read(str(keys.Model(earlier.name, finished.round)), limit=ANY_SIZE), earlier.roster)
+
+
+def derive_study(store: Store, members: Members, study: str, request: StudyRequest) -> Derivation:
+    """Return the study that follows `study`; raises SettingsError."""
+    earlier = read_study(store, members, study)
+    digest = earlier.study.members_sha256 if earlier.study else None
+    earlier_members = read_members(store, members.consortium, digest) or members
+    names_table = request.table or (earlier.study is not None and earlier.study.table)
+    offers = read_offers(store, members) if names_table else []
+    return Derivation(earlier, plan_next_study(earlier, earlier_members, members, request, offers))
+
+
+def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
+    """Yield why more clients raise the ε that remains without masks, and how to keep it."""
+    before, after, guarantee = epsilon_if_masks_fail(earlier), epsilon_if_masks_fail(derived), derived.guarantee
+    if guarantee is None or before is None or after is None or after <= before or noises(derived) <= noises(earlier):
+        return
+    yield (
+        f"The noise is now shared by {noises(derived)} clients instead of {noises(earlier)}, so each adds less. The "
+        f"guarantee stays ε = {guarantee.epsilon:g} ({guarantee.in_words}) while secure aggregation holds; only the "
+        "fallback is weaker. That is normal when a consortium grows."
+    )
+    if derived.samples_rounds:
+        yield "To keep the earlier fallback, lower privacy.epsilon or raise privacy.sampling_probability with --set."
+    else:
+        mu = gaussian_mu(before, guarantee.delta) / math.sqrt(noises(derived))
+        kept = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100
+        if kept:
+            yield f"To keep the earlier fallback, at the cost of more noise, add --set privacy.epsilon={kept:g}."
+    if added := [client for client in derived.roster if client not in earlier.roster]:
+        yield f"To keep the earlier roster, add {' '.join(f'--without {client}' for client in added)}."

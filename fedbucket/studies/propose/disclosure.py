@@ -1,0 +1,48 @@
+"""What `start` publishes about the clients' tables, for a person to review first."""
+
+from collections.abc import Iterator
+
+from fedbucket.protocol.settings import Category, Date, FederationSettings, Numeric
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+from fedbucket.protocol.visible import visible
+
+
+def list_public_facts(settings: FederationSettings) -> list[str]:
+    """Return one line for each fact that the settings reveal about the tables; none for a table of version 1."""
+    if settings.table is None or settings.table.version == 1:
+        return []
+    return [visible(line) for line in _describe_facts(settings)]
+
+
+def _describe_facts(settings: FederationSettings) -> Iterator[str]:
+    table = settings.table
+    assert table is not None, "only tables have a schema"
+    for name, column in table.columns.items():
+        role = "target" if name == table.target else "column"
+        yield f"{role} {name!r}: {_describe_column(column)}{_quote_labels(column)}"
+    if (encoder := table.encoder) is not None:
+        size = f"{encoder.size} {'pixels' if encoder.reads == 'image' else 'tokens'}"
+        yield f"column {encoder.column!r}: {encoder.reads}s, read at {size} by the encoder {encoder.name!r}"
+    if table.person is not None:
+        yield f"the name of the person column, {table.person!r}, but none of its values"
+    if table.noun is not None:
+        yield f"the word for one row: {table.noun!r}"
+    if table.include:
+        yield f"inclusion criteria: {describe_criteria(table.include)}"
+    if table.ignore:
+        yield f"the names of the ignored columns: {', '.join(map(repr, table.ignore))}"
+    counted = "persons" if settings.protects_persons else "rows"
+    yield f"declared {counted}: {', '.join(f'{entry.id} {entry.examples}' for entry in settings.client)}"
+
+
+def _describe_column(column: Numeric | Category | Date) -> str:
+    if isinstance(column, Category):
+        return f"categories {', '.join(map(repr, column.levels))}"
+    extent = f" from {column.range[0]} to {column.range[1]}" if column.range else ""
+    missing = ", with missing values" if column.missing is not None else ""
+    return f"{column.kind}{extent}{missing}"
+
+
+def _quote_labels(column: Numeric | Category | Date) -> str:
+    texts = column.model_dump(include={"label", "unit"})
+    return "".join(f"; {setting} {text!r}" for setting, text in texts.items())

@@ -1,0 +1,112 @@
+"""What a new study leaves out, so that parties with an older version can take part."""
+
+import json
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from itertools import combinations
+from typing import Any, NamedTuple
+
+from fedbucket.protocol.consortium.liveness import Liveness
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.settings.releases import parse_version, required_version
+from fedbucket.protocol.settings.tables.models import SUM_MODELS
+from fedbucket.protocol.settings.tables.regression import WITHHOLDING_VERSION, choose_version
+from fedbucket.protocol.versions import is_older
+from fedbucket.wording import series
+
+
+class OptionalFeature(NamedTuple):
+    """A default of new studies without which a study still answers its question.
+
+    Attributes:
+        name: as the object of "leaves out".
+        paths: its settings. If the coordinator sets one of them, the feature stays.
+        strip: takes it out of the content of any settings, in place. None deletes the `paths`.
+    """
+
+    name: str
+    paths: tuple[str, ...]
+    strip: Callable[[dict[str, Any]], None] | None = None
+
+
+def _fail_on_aliased_terms(content: dict[str, Any]) -> None:
+    table = content.get("table") or {}
+    section = table.get("glm") or table.get("survival") or {}
+    if section.get("version") == WITHHOLDING_VERSION:
+        section["version"] = choose_version(section.get("family"), content["privacy"]["mechanism"] != "none")
+
+
+def _use_last_output_as_event(content: dict[str, Any]) -> None:
+    table = content.get("table") or {}
+    if table.get("model") not in SUM_MODELS or table.get("validation"):
+        return  # initial weights and a validated model depend on the order of the levels
+    if table.pop("event_first", False):
+        table["columns"][table["target"]].get("levels", []).reverse()
+
+
+OPTIONAL: Sequence[OptionalFeature] = (
+    OptionalFeature("pairwise interactions", ("table.pairs",)),
+    OptionalFeature("the effect per site", ("table.site_effects",)),
+    OptionalFeature("the floor of 0 for predictions", ("table.never_negative",)),
+    OptionalFeature("the solver that converges with many classes", ("table.solver",)),
+    OptionalFeature("the choice of the rarer class as the event", ("table.event_first",), _use_last_output_as_event),
+    OptionalFeature(
+        "the recovery from terms that are inseparable from site",
+        ("table.glm.version", "table.survival.version"),
+        _fail_on_aliased_terms,
+    ),
+)
+
+
+def suit_older_parties(
+    settings: FederationSettings, liveness: Liveness, chosen: Collection[str]
+) -> tuple[FederationSettings, list[Notice]]:
+    """Return the settings without the fewest optional features that the oldest party cannot run, and a notice of that.
+
+    They stay as they are if that party could not run the rest either. A party whose version is unknown changes nothing.
+
+    Args:
+        chosen: the paths of the settings that the coordinator has set.
+    """
+    parties = {**liveness.members, "the parent": liveness.parent}
+    outdated = {name: str(party.version) for name, party in parties.items() if liveness.is_too_old(party)}
+    if not outdated:
+        return settings, []
+    oldest = min(outdated.values(), key=parse_version)
+    optional = [feature for feature in OPTIONAL if not set(feature.paths) & set(chosen)]
+    for size in range(1, len(optional) + 1):
+        for features in combinations(optional, size):
+            with suppress(SettingsError):  # another setting needs one of them
+                reduced = _leave_out(settings, features)
+                if not is_older(oldest, required_version(reduced)):
+                    return reduced, [_describe(features, outdated, liveness.required_version)]
+    return settings, []
+
+
+def _leave_out(settings: FederationSettings, features: Sequence[OptionalFeature]) -> FederationSettings:
+    content = json.loads(settings.to_bytes())
+    for feature in features:
+        if feature.strip is not None:
+            feature.strip(content)
+        else:
+            for path in feature.paths:
+                _delete(content, path)
+    return validate(FederationSettings, content, settings.name)
+
+
+def _delete(content: dict[str, Any], path: str) -> None:
+    *sections, name = path.split(".")
+    for section in sections:
+        content = content.get(section) or {}
+    content.pop(name, None)
+
+
+def _describe(features: Sequence[OptionalFeature], outdated: dict[str, str], needed: str) -> Notice:
+    parties = series([f"{name} ({version})" for name, version in outdated.items()])
+    return Notice(
+        "old-party",
+        f"The study leaves out {series([feature.name for feature in features])}, which {parties} cannot run.",
+        remedy=f"For the whole study, propose it once every party has fedbucket {needed}.",
+    )

@@ -1,0 +1,277 @@
+"""The one way to prepare a study, for `new`, `start` and the console. Nothing is written or published here."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.proposals.prediction import PredictionRequest
+from fedbucket.learners.sums.plans import forecast_study
+from fedbucket.protocol.consortium.liveness import Liveness, read_liveness
+from fedbucket.protocol.consortium.offers import read_offers
+from fedbucket.protocol.consortium.records import Members
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.notices import Notice, without_repeats
+from fedbucket.protocol.settings import FederationSettings, read_federation
+from fedbucket.protocol.settings.releases import required_version
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.task_files import read_task_files
+from fedbucket.reports.content.study_notices import list_setting_notices, list_study_notices
+from fedbucket.reports.runs.site_notices import list_site_notices, warn_of_similar_names
+from fedbucket.studies.create.protection import list_held_keys
+from fedbucket.studies.create.trial import Trial, draft_trial
+from fedbucket.studies.create.trial_sites import SiteData
+from fedbucket.studies.members.liveness_text import (
+    list_liveness_warnings,
+    list_side_effect_warnings,
+    list_unable_to_decline,
+)
+from fedbucket.studies.propose import proposing
+from fedbucket.studies.propose import start as starting
+from fedbucket.studies.propose.derivation import Derivation, derive_study
+from fedbucket.studies.propose.older_parties import suit_older_parties
+from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
+from fedbucket.tables.schema.proposal import Proposal
+from fedbucket.wording import some
+
+_TINY_SITE = 20  # rows
+
+
+@dataclass(frozen=True)
+class FromFiles:
+    """A trial in a new folder, on tables of this machine. `epsilon` defaults to that of the kind of study."""
+
+    folder: Path
+    files: SiteData
+    epsilon: float | None = None
+
+
+@dataclass(frozen=True)
+class FromSettings:
+    """A federation outside any consortium, exactly as its federation.toml has it."""
+
+    file: Path
+
+
+@dataclass(frozen=True)
+class FromDraft:
+    """A consortium's study from the content of a federation.toml.
+
+    Attributes:
+        file: where the draft was read, if from a file.
+        earlier: the study that the draft was taken from, with whose protection the new one is compared.
+    """
+
+    store: Store
+    members: Members
+    draft: Mapping[str, Any]
+    file: Path | None = None
+    earlier: FederationSettings | None = None
+
+
+@dataclass(frozen=True)
+class FromStudy:
+    """A consortium's study like the earlier one of this name."""
+
+    store: Store
+    members: Members
+    study: str
+
+
+@dataclass(frozen=True)
+class PreparedStudy:
+    """A study, and all that its author is told before it is written or published.
+
+    Attributes:
+        notices: every output shows all of them.
+        precision: the expected width of its intervals, as a sentence.
+        notes: what was chosen for the author.
+        trial: the folder to write; only from files.
+        model: the initial model to publish; empty for a trial, whose run computes it.
+        derivation: its comparison with an earlier study.
+        liveness, unable: the state of a consortium's parties, and the members that could not even decline it.
+    """
+
+    settings: FederationSettings
+    notices: tuple[Notice, ...]
+    precision: str | None
+    notes: tuple[str, ...] = ()
+    trial: Trial | None = None
+    model: bytes = field(default=b"", repr=False)
+    derivation: Derivation | None = None
+    liveness: Liveness | None = None
+    unable: tuple[str, ...] = ()
+
+    @property
+    def needs_confirmation(self) -> bool:
+        """Whether a person who is present is asked first: it publishes a schema, or a party may be unable to run it."""
+        doubts = {"old-party", "silent-party", "task-requirements"} & {notice.code for notice in self.notices}
+        return bool(doubts or proposing.list_facts_to_confirm(self.settings))
+
+    def with_notices(self, notices: Iterable[Notice]) -> "PreparedStudy":
+        """Return the study with further notices."""
+        return replace(self, notices=without_repeats([*self.notices, *notices]))
+
+    def check_protection(self, allow_weaker: bool) -> None:
+        """Raise FedbucketError if it protects less than the earlier study, unless that is allowed."""
+        if self.derivation is not None:
+            self.derivation.check_protection(allow_weaker)
+
+
+def prepare_study(basis: FromFiles | FromSettings | FromDraft | FromStudy, request: StudyRequest) -> PreparedStudy:
+    """Return the study that a request asks for, with the defaults of `learners.proposals.defaults`.
+
+    Of the request, files take `analysis`, `scope` and `masked`, settings take `task` and `init`, and both `event_rate`.
+
+    Raises:
+        RequestError: a field of the request does not fit. The error names it.
+        FedbucketError: the data, the task or the resulting settings cannot be used.
+
+    Example:
+        basis = FromFiles(Path("risk"), [Path("a.csv"), Path("b.csv")])
+        prepared = prepare_study(basis, StudyRequest(scope=Scope(target="died")))
+        prepared.trial.write()
+    """
+    if isinstance(basis, FromFiles):
+        return _prepare_trial(basis, request)
+    if isinstance(basis, FromSettings):
+        settings = read_federation(basis.file)
+        prepared = _assess(settings, request.event_rate).with_notices(_warn_of_held_keys(settings, basis.file))
+        return _add_model(prepared, request, basis.file)
+    return _add_parties(_prepare_for_members(basis, request), basis.store)
+
+
+def _assess(settings: FederationSettings, event_rate: float | None) -> PreparedStudy:
+    notices = (*list_study_notices(settings, event_rate), *list_setting_notices(settings))
+    return PreparedStudy(settings, notices, forecast_study(settings, event_rate).precision)
+
+
+def _warn_of_held_keys(settings: FederationSettings, file: Path) -> Iterator[Notice]:
+    """Yield a warning if a table study is deployed with the keys that `new` made for its trial."""
+    held = list_held_keys(file.parent / "clients", settings) if settings.table else []
+    if held:
+        yield Notice(
+            "held-keys",
+            f"The private masking keys of {some(held)} are on this machine.",
+            "Secure aggregation hides nothing from whoever has them.",
+            "Between organisations, each site runs `fedbucket keygen` and sends only its public key.",
+        )
+
+
+def _prepare_trial(basis: FromFiles, request: StudyRequest) -> PreparedStudy:
+    analysis = request.analysis or PredictionRequest()
+    scope = replace(request.scope, is_private=request.scope.is_private and analysis.wants_privacy)
+    analysis.check(scope)
+    trial = draft_trial(basis.folder, basis.files, analysis, scope, basis.epsilon, request.masked)
+    prepared = _assess(trial.settings, request.event_rate or analysis.expect_event_rate(trial.proposal))
+    prepared = prepared.with_notices(_list_site_notices(trial))
+    return replace(prepared, trial=trial).with_notices(_list_file_notices(prepared.settings, trial.proposal))
+
+
+def _list_site_notices(trial: Trial) -> Iterator[Notice]:
+    yield from list_site_notices(trial.settings, trial.sites.rows_without_site, trial.sites_per_person)
+    yield from warn_of_similar_names(trial.sites.ids)
+    if len(trial.rows) == 1:
+        remedy = "If it holds several, name their column with --site-column. To deal it out at random, use --sites."
+        yield Notice("one-site", "One table is one site.", remedy=remedy)
+    tiny = [f"{client} ({rows})" for client, rows in trial.rows.items() if rows < _TINY_SITE]
+    if tiny and trial.sites.ids:
+        remedy = "Check the spelling of their names, and consider merging them or leaving them out."
+        yield Notice("tiny-sites", f"Some sites have fewer than {_TINY_SITE} rows: {some(tiny, 10)}.", remedy=remedy)
+
+
+def _list_file_notices(settings: FederationSettings, proposal: Proposal) -> Iterator[Notice]:
+    if settings.guarantee is not None and proposal.table.person and not settings.protects_persons:
+        yield Notice(
+            "repeated-identifier",
+            "With this model ε protects one row only.",
+            remedy="The default model protects a person.",
+        )
+    yield from proposal.notices
+    for client in proposal.without_rows:
+        yield Notice(
+            "no-usable-rows",
+            f"{client} has no usable row, and will add nothing.",
+            remedy="Run `fedbucket check` on its client.toml.",
+        )
+    yield from (Notice("doubtful-column", f"{name!r} {reason}") for name, reason in proposal.doubtful.items())
+
+
+def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) -> PreparedStudy:
+    if request.task is not None and request.task not in BUILT_IN.values():
+        request = replace(request, task_sha256=read_task_files(request.task).sha256)
+    derivation: Derivation | None
+    if isinstance(basis, FromStudy):
+        derivation = derive_study(basis.store, basis.members, basis.study, request)
+        plan, base, file = derivation.plan, derivation.earlier, None
+    else:
+        offers = read_offers(basis.store, basis.members) if request.choose_table(basis.draft) else []
+        plan = plan_first_study(basis.draft, str(basis.file or "the new study"), basis.members, request, offers)
+        derivation = Derivation(basis.earlier, plan) if basis.earlier else None
+        base, file = None, basis.file
+    liveness = read_liveness(basis.store, plan.settings, required_version(plan.settings))
+    settings, left_out = suit_older_parties(plan.settings, liveness, request.changes)
+    plan = replace(plan, settings=settings)
+    derivation = derivation and replace(derivation, plan=plan)
+    prepared = replace(_assess(plan.settings, request.event_rate), notes=plan.notes, derivation=derivation)
+    prepared = prepared.with_notices([*plan.notices, *left_out])
+    if derivation is not None and derivation.weakening is not None:
+        prepared = prepared.with_notices([derivation.weakening])
+    return _add_study_model(prepared, request, basis.store, base, file)
+
+
+def _find_init(settings: FederationSettings, request: StudyRequest, file: Path | None) -> Path | None:
+    return request.init or (kind_of(settings).find_init(file.parent) if file else None)
+
+
+def _add_model(prepared: PreparedStudy, request: StudyRequest, file: Path | None) -> PreparedStudy:
+    """Return the study with the initial model of the request's task or weights."""
+    settings = prepared.settings
+    init = _find_init(settings, request, file)
+    if request.task is not None and settings.is_external:
+        raise RequestError("task", 'with trainer = "external", the clients run their own code: leave it out')
+    if request.task is None and kind_of(settings).has_model and not settings.is_external:
+        if init is None:
+            raise RequestError(
+                "task", "is missing: a task computes the initial weights, unless they are given", related=["init"]
+            )
+        remedy = "Pass --task to check that clients can train it."
+        prepared = prepared.with_notices(
+            [Notice("unchecked-weights", f"{init} was not checked against a task.", remedy=remedy)]
+        )
+    return _with_model(prepared, starting.first_model(request.task, settings, init))
+
+
+def _add_study_model(
+    prepared: PreparedStudy, request: StudyRequest, store: Store, base: FederationSettings | None, file: Path | None
+) -> PreparedStudy:
+    """Return a consortium's study with its initial model. That of `base` is reused where nothing has changed it."""
+    settings, init_file = prepared.settings, kind_of(prepared.settings).init_file
+    assert settings.study is not None, "the plan has the section"
+    if settings.study.task_sha256 is not None and request.task in BUILT_IN.values():
+        raise RequestError("task", "these settings name a custom task; start from a federation.toml without it")
+    is_carried = base is not None and bool(init_file)
+    if _find_init(settings, request, file) or (request.task is not None and not is_carried):
+        return _add_model(prepared, request, file)
+    pinned = request.analysis.files.get(init_file or "") if request.analysis else None
+    model = proposing.default_model(store, settings, base, pinned)
+    if model is None:
+        raise RequestError(
+            "task", "is missing: the study's task module computes its initial weights. Use `fedbucket start … --task`"
+        )
+    return _with_model(prepared, model)
+
+
+def _with_model(prepared: PreparedStudy, model: bytes) -> PreparedStudy:
+    return replace(prepared, model=model).with_notices(starting.check_noise(prepared.settings, model))
+
+
+def _add_parties(prepared: PreparedStudy, store: Store) -> PreparedStudy:
+    settings = prepared.settings
+    liveness = read_liveness(store, settings, starting.find_required_version(settings, prepared.model))
+    prepared = replace(prepared, liveness=liveness, unable=tuple(list_unable_to_decline(store, settings, liveness)))
+    return prepared.with_notices(
+        [*list_liveness_warnings(liveness), *list_side_effect_warnings(store, settings, liveness)]
+    )

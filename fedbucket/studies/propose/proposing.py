@@ -1,0 +1,47 @@
+"""Publishing a federation or a study, and what its coordinator is shown first."""
+
+import secrets
+
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.kinds import kind_of
+from fedbucket.protocol import keys
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.stores.create_only import require_create_only
+from fedbucket.studies.propose import start as starting
+from fedbucket.studies.propose.disclosure import list_public_facts
+
+
+def list_facts_to_confirm(settings: FederationSettings) -> list[str]:
+    """Return what every party will see outside of ε; nothing for settings that `publish` refuses."""
+    return [] if starting.describe_learned_columns(settings) else list(list_public_facts(settings))
+
+
+def default_model(
+    store: Store, settings: FederationSettings, base: FederationSettings | None, pinned: bytes | None = None
+) -> bytes | None:
+    """Return a study's initial model; None if only its custom task can compute it.
+
+    Args:
+        base: the study that it is derived from. Its model is reused where nothing that shapes it has changed.
+        pinned: for a validation, the model to validate, if not that of `base`.
+    """
+    assert settings.study is not None, "only a study has a default"
+    if base is not None and kind_of(settings).init_file:
+        return starting.first_model_carrying(store, base, settings, pinned)
+    if pinned is not None:
+        return starting.first_model_with(settings, pinned)
+    if base is not None and _has_same_model(base, settings) and not settings.uses_sums:
+        return starting.initial_model_from(store, base.name, settings)
+    return None if settings.study.task_sha256 else starting.first_model(BUILT_IN["table"], settings)
+
+
+def _has_same_model(earlier: FederationSettings, later: FederationSettings) -> bool:
+    tables = [each.table and each.table.without_labels() for each in (earlier, later)]
+    return tables[0] == tables[1] and earlier.train.seed == later.train.seed
+
+
+def publish(store: Store, settings: FederationSettings, model: bytes) -> list[str]:
+    """Check that the bucket supports conditional writes, publish the settings and model 0, and return their keys."""
+    require_create_only(store, keys.public(settings.name), secrets.token_hex(6))
+    return starting.start(store, settings, model)

@@ -1,0 +1,106 @@
+"""How the protection of a study compares with that of the study from which it is derived."""
+
+from collections.abc import Iterator
+
+from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_if_masks_fail
+from fedbucket.protocol.settings import FederationSettings, Guarantee
+from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
+from fedbucket.protocol.settings.tables.models import REGRESSIONS
+
+_UNITS = ("example", "person", "client")  # each protects all that the one before it does
+_ROUNDING = 1e-6  # relative: the ε if secure aggregation fails comes from a numerical inversion
+
+
+def list_weakenings(earlier: FederationSettings, derived: FederationSettings) -> list[str]:
+    """Return one line for each way in which `derived` protects a client's data less than `earlier`.
+
+    A costlier kind of study at its default ε is none: a baseline table may follow a count, and a model may follow both.
+    """
+    comparable = _at_comparable_epsilon(earlier, derived)
+    lines = [*_weaker_masks(earlier, derived), *_weaker_fallback(earlier, comparable, derived)]
+    if earlier.guarantee is not None and comparable.guarantee is not None:
+        lines += _weaker_guarantee(earlier.guarantee, derived.guarantee, comparable.guarantee.epsilon)
+    if can_cost_both_totals(derived) and earlier.guarantee is not None and not can_cost_both_totals(earlier):
+        lines.append("an outdated hold-out rule can cost a row both the training and the evaluation total")
+    if derived.metrics.share == "open" and earlier.metrics.share != "open":
+        lines.append("metrics are shared without noise")
+    if _reveals_sites(earlier, derived):
+        lines.append("site effects reveal each site's size, outcome rate and input means")
+    persons = [each.table.person if each.table else None for each in (earlier, derived)]
+    if earlier.protects_persons and derived.protects_persons and persons[0] != persons[1]:
+        lines.append(f"a person is identified by {persons[1]!r} instead of {persons[0]!r}")
+    return lines
+
+
+def _at_comparable_epsilon(earlier: FederationSettings, derived: FederationSettings) -> FederationSettings:
+    """Return the earlier study with the ε of `derived`, if the other kind of study alone explains that it is larger."""
+    before, after = earlier.guarantee, derived.guarantee
+    if before is None or after is None or _default_epsilon(derived) <= _default_epsilon(earlier):
+        return earlier
+    if not before.epsilon < after.epsilon <= _default_epsilon(derived):
+        return earlier
+    return earlier.model_copy(update={"privacy": before.model_copy(update={"epsilon": after.epsilon})})
+
+
+def _default_epsilon(settings: FederationSettings) -> float:
+    return settings.table.entry.default_epsilon if settings.table else MODEL_EPSILON
+
+
+def _has_site_effects(settings: FederationSettings) -> bool:
+    table = settings.table
+    return table is not None and table.has_site_effects(len(settings.client))
+
+
+def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> bool:
+    """Return whether new site effects show what secure aggregation would hide.
+
+    Noised ones are part of the default models, which may follow a count, another report or a study without noise.
+    A per-site regression has already shown each site's whole fit.
+    """
+    if not derived.secure_aggregation or not _has_site_effects(derived) or _has_site_effects(earlier):
+        return False
+    table = earlier.table
+    if table is not None and table.per_site and table.model in REGRESSIONS:
+        return False
+    allows_noised = earlier.guarantee is None or (table is not None and table.entry.is_report)
+    return not (allows_noised and derived.guarantee is not None)
+
+
+def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsilon: float) -> Iterator[str]:
+    if after is None:
+        yield "differential privacy is off"
+        return
+    is_narrower = _UNITS.index(after.unit) < _UNITS.index(before.unit)
+    is_weaker_adjacency = (before.adjacency, after.adjacency) == ("replace-one", "add-or-remove")
+    # Replace-one does not hide whether a unit is present, so neither adjacency implies the other at the same ε.
+    is_other_adjacency = is_weaker_adjacency or (before.adjacency != after.adjacency and after.unit != "client")
+    if after.epsilon > accepted_epsilon or after.delta > before.delta or is_narrower or is_other_adjacency:
+        yield f"ε = {after.epsilon:g} ({after.in_words}) instead of ε = {before.epsilon:g} ({before.in_words})"
+
+
+def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
+    before, after = earlier.secure_aggregation, derived.secure_aggregation
+    is_per_site = derived.table is not None and derived.table.per_site  # which has a warning of its own
+    if before is not None and after is None and not is_per_site:
+        yield "secure aggregation is off, so the parent sees each client's own update"
+    if before is not None and after is not None:
+        if after.colluding < before.colluding:
+            yield f"secure aggregation tolerates {after.colluding} colluding clients instead of {before.colluding}"
+        if not derived.shares_noise and noises(derived) < noises(earlier):
+            yield f"a readable sum may hold {noises(derived)} honest clients instead of {noises(earlier)}"
+
+
+def _weaker_fallback(
+    earlier: FederationSettings, comparable: FederationSettings, derived: FederationSettings
+) -> Iterator[str]:
+    """Yield a larger ε if secure aggregation fails. Per-site results cannot have it, so they set no standard."""
+    new = epsilon_if_masks_fail(derived)
+    if new is None or derived.guarantee is None or (earlier.table is not None and earlier.table.per_site):
+        return
+    if earlier.guarantee is None or comparable.guarantee is None:
+        return
+    accepted = epsilon_if_masks_fail(comparable) or comparable.guarantee.epsilon
+    if new > accepted * (1 + _ROUNDING):
+        old = epsilon_if_masks_fail(earlier) or earlier.guarantee.epsilon
+        yield f"if secure aggregation fails, ε = {new:.3g} instead of {old:.3g} ({derived.guarantee.in_words})"

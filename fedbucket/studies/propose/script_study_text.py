@@ -1,0 +1,95 @@
+"""What the author of a new study for scripts is shown, by `new --weights` and by `fedbucket.new_from_model`."""
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from numpy.typing import NDArray
+
+from fedbucket.client.privacy.noise_level import describe_site_noise
+from fedbucket.learners.tasks.normalisation import count_treatments, describe_treatments
+from fedbucket.learners.tasks.tensor_roles import list_untrained, list_variances, map_tied_names
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.privacy.statement import SCRIPT_DUTIES
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.studies.propose.trial_text import describe_privacy
+from fedbucket.wording import count, some
+
+Weights = Mapping[str, NDArray[Any]]
+
+
+def list_script_fields(
+    folder: Path, settings: FederationSettings, weights: Weights, quorum_option: str
+) -> dict[str, str]:
+    """Return the study's sites, model and privacy, by their headings.
+
+    Args:
+        quorum_option: what the user writes before a quorum, such as "--quorum ".
+    """
+    is_equal = len({entry.examples for entry in settings.client}) == 1
+    if settings.guarantee is not None and not settings.protects_examples:
+        is_equal = True
+    fields = {"Sites": f"{some(settings.roster, 6)}, weighted {'equally' if is_equal else 'by their examples'}"}
+    if settings.secure_aggregation is not None:
+        fields["Quorum"] = _describe_quorum(settings, quorum_option)
+    tied = map_tied_names(settings, weights)
+    distinct = {name: array for name, array in weights.items() if name not in tied}
+    size = count(layout.count_floating(distinct), "weight")
+    fields["Model"] = f"{size}; every party will see {folder / INITIAL_WEIGHTS}"
+    untrained = list_untrained(settings, weights)
+    if settings.protects_examples and untrained:
+        fields["Fixed"] = some([repr(name) for name in sorted(untrained)])
+    if settings.guarantee is not None and settings.samples_rounds:
+        fields["Sample"] = f"each round takes a secret share of {settings.guarantee.round_share:g} of the examples"
+    fields["Privacy"] = describe_privacy(settings)
+    if settings.protects_examples:
+        fields["Script"] = SCRIPT_DUTIES
+    return fields
+
+
+def list_script_notices(settings: FederationSettings, weights: Weights) -> list[Notice]:
+    """Return the warnings about a private study; none for one without differential privacy."""
+    if settings.guarantee is None:
+        return []
+    dimension = layout.count_floating(weights)
+    notices = list(list_study_notices(settings, weights=dimension))
+    if settings.protects_examples:
+        return [*notices, *_list_normalisation_notices(weights)]
+    site_noise = describe_site_noise(settings, dimension)
+    if all(notice.detail != site_noise for notice in notices):
+        notices.insert(0, Notice("excess-noise", site_noise))
+    if list_variances(weights):
+        negative = "Noise can make the variances of batch normalisation negative."
+        notices.append(Notice("excess-noise", negative, remedy="Use group normalisation."))
+    return notices
+
+
+def _list_normalisation_notices(weights: Weights) -> Iterator[Notice]:
+    if any((weights[name] == 1).all() for name in list_variances(weights)):
+        yield Notice(
+            "lost-state",
+            "The model has untrained batch normalisation, whose statistics private training cannot learn.",
+            remedy="Use group normalisation. fedbucket.new_from_model() converts a PyTorch module to it.",
+        )
+    treatments = count_treatments(weights, keeps_statistics=True)
+    if "group" in treatments:
+        yield Notice("task-remark", describe_treatments(treatments), remedy="Load the result with load_into(model).")
+
+
+def _describe_quorum(settings: FederationSettings, option: str) -> str:
+    sites = len(settings.client)
+    quorum = settings.round.quorum
+    consequence = "or the round is void"
+    if settings.guarantee is not None:
+        consequence += " and the others have paid for it"
+    if quorum < sites:
+        return f"{quorum} of {sites} sites must answer each round, {consequence}"
+    text = f"all sites must answer each round, {consequence}"
+    masks = settings.secure_aggregation
+    if masks is None or any(masks.contradictions(sites, sites - 1)):
+        return text
+    text += f". {option}{sites - 1} tolerates one absent site"
+    return f"{text}, with more noise" if settings.shares_noise else text

@@ -1,0 +1,177 @@
+"""Start a federation: build its initial model, describe its noise level, and publish both settings and model."""
+
+import logging
+from pathlib import Path
+
+from fedbucket.aggregator import rounds
+from fedbucket.aggregator.studies import propose
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.client.privacy.noise_level import describe_noise_size, list_noise_warnings, refuse_unreachable_tolerance
+from fedbucket.files import private_scratch
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.sums.plans import describe_plan
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import list_member_lists
+from fedbucket.protocol.errors import DifferentContent, FedbucketError, SettingsError
+from fedbucket.protocol.model_file import read_model_file
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import FederationSettings, differences
+from fedbucket.protocol.settings.releases import required_version
+from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.protocol.weights import layout
+from fedbucket.protocol.weights.file import open_weights
+
+log = logging.getLogger(__name__)
+
+_MAX_LISTED_COLUMNS = 3  # in a message
+
+
+def first_model(task: Path | None, settings: FederationSettings, given: Path | None = None) -> bytes:
+    """Return global model 0.
+
+    Args:
+        task: the task module, which initialises the model from the settings' seed; None for a built-in table model.
+        given: a weight file to start from instead. It is checked against the task's model if there is a task.
+
+    Raises:
+        TaskError: the task fails, or its model is not that of the given weights.
+        InvalidTensorFile: the given file is unusable.
+        SettingsError: torch is not installed here, or this model cannot start from given weights.
+    """
+    return kind_of(settings, task).initial_model(given)
+
+
+def given_model(path: Path, settings: FederationSettings) -> bytes:
+    """Return global model 0 with the weights in the file at `path`; raises InvalidTensorFile, OSError."""
+    return first_model(None, settings, path)
+
+
+def first_table_model(settings: FederationSettings) -> bytes:
+    """Return global model 0 of a table model that is fitted from sums."""
+    return first_model(None, settings)
+
+
+def describe_noise_level(settings: FederationSettings, model: bytes) -> str | None:
+    """Describe the noise level before any budget is spent; return None if it is unknown.
+
+    Raises:
+        PrivacyError: no client could release this many weights under these settings.
+        SettingsError: stop.tolerance is below the change that noise alone causes in the model.
+    """
+    if settings.uses_sums:
+        for round_ in range(settings.total_rounds):
+            mechanism_of(settings, max(settings.client, key=lambda entry: entry.examples).id, round_)
+        return describe_plan(settings)
+    weights = layout.load(model)
+    for client in settings.roster:
+        if (mechanism := mechanism_of(settings, client)) is not None:
+            mechanism.refuse_impossible_release(weights)
+    refuse_unreachable_tolerance(settings, weights)
+    return describe_noise_size(settings, layout.count_floating(weights))
+
+
+def check_noise(settings: FederationSettings, model: bytes) -> list[Notice]:
+    """Return why the noise will spoil a task's model of this size; raises as `describe_noise_level` does."""
+    describe_noise_level(settings, model)
+    return [] if settings.uses_sums else list_noise_warnings(settings, layout.count_floating(layout.load(model)))
+
+
+def count_initial_weights(store: Store, settings: FederationSettings) -> int | None:
+    """Return how many weights a proposed private task trains; None for another study, or if `store` lacks its model."""
+    if settings.guarantee is None or settings.uses_sums:
+        return None
+    try:
+        initial = open_weights(store, str(keys.InitialModel(settings.name)))
+    except FedbucketError:
+        return None
+    return sum(tensor.count for tensor in initial.layout.floating)
+
+
+def describe_absences(settings: FederationSettings) -> str:
+    """Return how many clients a round can do without, and what happens beyond that."""
+    quorum, asked = settings.round.quorum, settings.asked
+    absent = f"{asked - quorum} of {asked} clients may be absent from a round (quorum {quorum})"
+    if settings.study is None:
+        return f"{absent}; otherwise the round is void."
+    approvals = "Every client" if settings.secure_aggregation else "A quorum"
+    return (
+        f"{absent}; otherwise the round waits, for up to {settings.study.wait / 86400:.3g} days. {approvals} must "
+        "approve before anyone is charged."
+    )
+
+
+def initial_model_from(store: Store, earlier: str, settings: FederationSettings) -> bytes:
+    """Return the initial weights of an earlier study as global model 0 of this one."""
+    model = store.read(str(keys.InitialModel(earlier)), limit=ANY_SIZE)
+    return layout.dump(layout.load(model), {**layout.layout_of(model).metadata, "federation": settings.name})
+
+
+def first_model_carrying(
+    store: Store, earlier: FederationSettings, settings: FederationSettings, carried: bytes | None
+) -> bytes:
+    """Return global model 0 of a kind with an `init_file`: with this content, or else with the earlier study's."""
+    if carried is None:
+        carried = kind_of(earlier).extract_init(store.read(str(keys.InitialModel(earlier.name)), limit=ANY_SIZE))
+    return first_model_with(settings, carried)
+
+
+def first_model_with(settings: FederationSettings, carried: bytes | None) -> bytes:
+    """Return global model 0 of a built-in model, with this content of its `init_file` if it has one."""
+    if carried is None:
+        return first_model(None, settings)
+    with private_scratch() as folder:
+        file = Path(folder, kind_of(settings).init_file or "init")
+        file.write_bytes(carried)
+        return first_model(None, settings, file)
+
+
+def describe_learned_columns(settings: FederationSettings) -> str | None:
+    """Describe the columns of a private federation whose ranges or levels come from data; None if there are none."""
+    if settings.guarantee is None or settings.table is None or not settings.table.learned:
+        return None
+    names = settings.table.learned
+    named = ", ".join(names[:_MAX_LISTED_COLUMNS])
+    if len(names) > _MAX_LISTED_COLUMNS:
+        named += f" and {len(names) - _MAX_LISTED_COLUMNS} more"
+    return (
+        f"table.learned: the ranges or levels of {named} come from data, and no ε covers them: let `fedbucket "
+        "statistics` replace them, or agree on public ones and remove the names from table.learned"
+    )
+
+
+def describe_differences(store: Store, settings: FederationSettings) -> str:
+    """Return what differs between the federation of that name in `store` and the one with these settings."""
+    if changes := differences(settings, read_settings(store, settings.name)):
+        return "different settings: " + "; ".join(changes)
+    return "the same settings but a different initial model"
+
+
+def find_required_version(settings: FederationSettings, model: bytes) -> str:
+    """Return the oldest version that reads a study's settings, and any model file that its initial model carries."""
+    carried = kind_of(settings).extract_init(model)
+    file = read_model_file(carried, "the model to validate") if carried else None
+    return required_version(settings, [file.table] if file else [])
+
+
+def start(store: Store, settings: FederationSettings, model: bytes) -> list[str]:
+    """Start the federation, unless it has been started identically; return the keys that were published.
+
+    Raises:
+        DifferentContent: the bucket holds another federation of that name; nothing of it was changed.
+        SettingsError: the settings would publish what was learned from data, in a federation that promises privacy.
+    """
+    if problem := describe_learned_columns(settings):
+        raise SettingsError(settings.name, [problem])
+    if settings.study is None and list_member_lists(store, settings.name):
+        raise SettingsError("name", [f"{settings.name} is a consortium in {store.url}: choose another name"])
+    try:
+        if settings.study is not None:
+            return propose(store, settings, model, find_required_version(settings, model))
+        rounds.start(store, settings, model)
+    except DifferentContent as error:
+        raise DifferentContent(
+            f"{error}: {settings.name} was started with {describe_differences(store, settings)}; "
+            "a federation cannot be changed: give this one another name"
+        ) from error
+    return [str(keys.Settings(settings.name)), str(keys.Model(settings.name, 0))]

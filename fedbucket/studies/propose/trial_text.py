@@ -1,0 +1,102 @@
+"""What a new study's author is told about it, in a terminal and in a notebook."""
+
+from collections.abc import Iterator
+
+from fedbucket.learners.results.names import Names
+from fedbucket.learners.results.rounding import format_spent
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
+from fedbucket.protocol.privacy.statement import NO_PRIVACY
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+from fedbucket.studies.create.trial import Trial
+from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal
+from fedbucket.tables.schema.value_counts import MAX_LEVELS
+from fedbucket.wording import count, make_id, short, some
+
+_SHOWN = 6  # names in a line, and reasons for leaving out columns
+
+
+def describe_privacy(settings: FederationSettings) -> str:
+    """Return ε with its unit and δ, or that there is none, and whether secure aggregation is on."""
+    guarantee = settings.guarantee
+    masks = "on" if settings.secure_aggregation else "off"
+    if settings.sends_exact_sums:  # a warning says what they disclose
+        return f"exact sums; secure aggregation is {masks}"
+    if guarantee is None:
+        return f"{NO_PRIVACY} Secure aggregation is {masks}."
+    unit = {"example": "row" if settings.table else "example", "client": "site"}.get(guarantee.unit)
+    unit = unit or Names(settings).noun
+    replaced = " (replace-one)" if guarantee.adjacency == "replace-one" else ""
+    text = (
+        f"ε = {guarantee.epsilon:g} per {unit}{replaced}, δ = {short(guarantee.delta)}; secure aggregation is {masks}"
+    )
+    if settings.secure_aggregation and not settings.shares_noise:
+        return f"{text} (ε is the same if it fails)"
+    unmasked = epsilon_if_masks_fail(settings)
+    return text if unmasked is None else f"{text} (ε = {format_spent(unmasked)} if it fails)"
+
+
+def describe_quorum(settings: FederationSettings) -> str:
+    """Return what follows the list of sites."""
+    return "; all must answer each round" if settings.secure_aggregation else ""
+
+
+def list_fields(trial: Trial) -> dict[str, str]:
+    """Return a table study's sites, inputs, rows and privacy, by their headings."""
+    settings, proposal = trial.settings, trial.proposal
+    names = {client: name for name, client in trial.sites.ids.items() if make_id(name) != client}
+    sites = [f"{client} ({names[client]})" if client in names else client for client in settings.roster]
+    table = proposal.table
+    fields = {
+        "Sites": some(sites, _SHOWN) + describe_quorum(settings),
+        "Inputs": some(list(table.columns) if table.model == "statistics" else table.inputs, _SHOWN),
+        "Rows": describe_criteria(table.include),
+        "Persons": _describe_persons(proposal) if settings.guarantee else "",
+        "Privacy": describe_privacy(settings),
+    }
+    return {name: value for name, value in fields.items() if value}
+
+
+def list_left_out(proposal: Proposal) -> list[str]:
+    """Return the columns, values and rows that a study does not use, with the reasons."""
+    return [*_describe_unused_columns(proposal), *_describe_unused_values(proposal)]
+
+
+def _describe_persons(proposal: Proposal) -> str:
+    persons = proposal.persons
+    if persons is None:
+        return "no column identifies a person; if rows share one, name it with --person"
+    identified = f"{persons.column!r} identifies {persons.count} persons"
+    if proposal.table.person is None:
+        return f"{identified} with one row each"
+    return (
+        f"{identified}, with {persons.rows / max(persons.count, 1):.3g} rows on average and up to {persons.most_rows}"
+    )
+
+
+def _describe_unused_columns(proposal: Proposal) -> Iterator[str]:
+    """Yield the ignored columns by reason. The federation.toml lists every one."""
+    by_reason: dict[str, list[str]] = {}
+    for name, reason in proposal.ignored.items():
+        by_reason.setdefault(reason, []).append(repr(name))
+    groups = list(by_reason.items())
+    for reason, names in groups[:_SHOWN]:
+        yield f"{some(names, _SHOWN)}: {'it' if len(names) == 1 else 'each'} {reason}"
+    others = sum(len(names) for _, names in groups[_SHOWN:])
+    if others:
+        yield f"{count(others, 'more column')}, which federation.toml lists"
+
+
+def _describe_unused_values(proposal: Proposal) -> Iterator[str]:
+    target = proposal.table.target
+    if proposal.rare_levels:
+        values, columns = count(sum(proposal.rare_levels.values()), "value"), [*map(repr, proposal.rare_levels)]
+        yield f"{values} of {some(columns, _SHOWN)} that fewer than {FEWEST_PERSONS} persons have"
+    for name, surplus in proposal.surplus_levels.items():
+        if name in proposal.table.columns:
+            yield f"{count(surplus, 'value')} of {name!r} beyond its {MAX_LEVELS} most frequent ones"
+    if proposal.rare:
+        classes = some([*map(repr, proposal.rare)], _SHOWN)
+        yield f"the rows with {classes} as {target!r}: so few persons could be recognised by it"
+    if proposal.unknown:
+        yield f"{count(proposal.unknown, 'row')} without a value in {target!r}"

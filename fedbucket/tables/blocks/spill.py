@@ -1,0 +1,52 @@
+"""Arrays and tables that wait in the scratch folder."""
+
+import shutil
+import weakref
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.tables.blocks.scratch import Lease, explaining_disk_errors, scratch_root
+from fedbucket.tables.formats.sources import scratch_of
+
+
+class SpillFile:
+    """A file without a name, which no crash leaves behind, in the scratch folder of `source`; raises ScratchError."""
+
+    def __init__(self, source: str | Path) -> None:
+        self._root = scratch_root(scratch_of(source))
+        with explaining_disk_errors(self._root):
+            self._root.mkdir(0o700, parents=True, exist_ok=True)
+            self._file = TemporaryFile(dir=self._root, buffering=0)  # noqa: SIM115 - it lasts as long as this object
+        weakref.finalize(self, self._file.close)
+
+    def append(self, values: NDArray[Any]) -> int:
+        """Write an array, and return its offset in bytes."""
+        with explaining_disk_errors(self._root):
+            offset, unwritten = self._file.seek(0, 2), memoryview(values.tobytes())
+            while unwritten:
+                unwritten = unwritten[self._file.write(unwritten) :]
+        return offset
+
+    def read(self, offset: int, dtype: np.dtype[Any], length: int) -> NDArray[Any]:
+        """Return so many values from an offset on."""
+        with explaining_disk_errors(self._root):
+            self._file.seek(offset)
+            return np.frombuffer(self._file.read(length * dtype.itemsize), dtype, length)
+
+
+class ScratchTable(NamedTuple):
+    """A table's file or folder, which lasts as long as its lease."""
+
+    path: Path
+    lease: Lease
+
+    def copy_to(self, target: Path) -> None:
+        """Create a copy with the same permissions."""
+        if self.path.is_dir():
+            shutil.copytree(self.path, target)
+        else:
+            shutil.copy(self.path, target)

@@ -1,0 +1,76 @@
+"""A table's rows part by part, for counts that need neither persons nor the hold-out."""
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.blocks.size import is_large, rows_within
+from fedbucket.tables.blocks.spill import SpillFile
+from fedbucket.tables.formats import limits
+from fedbucket.tables.rows.columns import Columns, join_columns, parse_block, read_split
+from fedbucket.tables.rows.encoding import select_rows
+from fedbucket.tables.rows.parsing import read_blocks
+
+
+def needs_streaming(source: str | Path, table: Table) -> bool:
+    """Return whether a table is too large to hold, and of a kind that can be counted block by block."""
+    return table.version > 1 and table.encoder is None and is_large(source, len(table.read_columns))
+
+
+def stream_rows(source: str | Path, table: Table) -> Iterator[Columns]:
+    """Yield the rows of a study that holds none out. A person's rows may be in several parts."""
+    if not needs_streaming(source, table):
+        yield read_split(source, table).training
+        return
+    for block in read_blocks(source, table, table.read_columns, is_streamed=True):
+        is_selected = select_rows(table, block)
+        yield Columns(parse_block(table.columns, block), np.ones(len(is_selected))).take(is_selected)
+
+
+class StoredRows:
+    """The parts of `stream_rows`, which can be iterated again and again without parsing them."""
+
+    def __init__(self, parts: Sequence[Callable[[], Columns]]) -> None:
+        self._parts = parts
+
+    def __iter__(self) -> Iterator[Columns]:
+        return (read() for read in self._parts)
+
+
+class PooledRows(StoredRows):
+    """The rows of several sites. Those beyond the size of a sample wait on disk.
+
+    Attributes:
+        by_site: each site's own.
+    """
+
+    def __init__(self, sources: Sequence[str | Path], table: Table) -> None:
+        self._rows, self._width = 0, len(table.columns)
+        self._file: SpillFile | None = None
+        parts = [[self._store(rows, source) for rows in stream_rows(source, table)] for source in sources]
+        super().__init__([part for own in parts for part in own])
+        self.by_site = [StoredRows(own) for own in parts]
+
+    def sample(self) -> Columns:
+        """Return all rows or, if they are many, a sample in which each is equally likely. It is always the same."""
+        if self._rows <= rows_within(limits.LARGE_VALUES, self._width):
+            return join_columns(list(self))
+        random = np.random.default_rng(0)  # noqa: TID251 - the same files must give the same proposal
+        share = rows_within(limits.SAMPLE_VALUES, self._width) / self._rows
+        return join_columns([rows.take(random.random(len(rows)) < share) for rows in self])
+
+    def _store(self, rows: Columns, source: str | Path) -> Callable[[], Columns]:
+        self._rows += len(rows)
+        if self._rows <= rows_within(limits.SAMPLE_VALUES, self._width):
+            return lambda: rows
+        self._file = self._file or SpillFile(source)
+        places = {name: (self._file.append(values), values.dtype) for name, values in rows.values.items()}
+        return partial(_read_part, self._file, places, len(rows))
+
+
+def _read_part(file: SpillFile, places: dict[str, tuple[int, np.dtype[Any]]], rows: int) -> Columns:
+    return Columns({name: file.read(*place, rows) for name, place in places.items()}, np.ones(rows))

@@ -1,0 +1,140 @@
+"""Exact counts of more distinct values than fit into memory, by an external merge sort."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.tables.blocks.spill import SpillFile
+
+_HELD_VALUES = 2**19  # that are sorted or merged at a time
+_PAGE = 1024  # distinct values on disk for each one that stays in memory
+
+Counted = tuple[NDArray[Any], NDArray[np.int64]]
+"""Distinct values in ascending order, and how often each occurs."""
+
+
+class Groups(NamedTuple):
+    """The numbers of distinct values, of all values, and of the most frequent one."""
+
+    distinct: int
+    total: int
+    largest: int
+
+
+class _Run(NamedTuple):
+    """Sorted records in the file: their offset in bytes, their number, and the first value of each page."""
+
+    offset: int
+    length: int
+    marks: NDArray[Any]
+
+
+class Tally:
+    """Counts values of one NumPy type, without NaN. If they are many, they go to a `SpillFile`.
+
+    Args:
+        source: the table that they come from, which names the scratch folder.
+
+    Example:
+        tally = Tally(source)
+        tally.add(np.array([7, 7, 3]))
+        tally.summarise() == Groups(distinct=2, total=3, largest=2)
+    """
+
+    def __init__(self, source: str | Path = "") -> None:
+        self.total = 0
+        self._source = source
+        self._held: list[NDArray[Any]] = []
+        self._spilled = 0
+        self._runs: list[_Run] = []
+        self._file: SpillFile | None = None
+
+    def add(self, values: NDArray[Any]) -> None:
+        """Count more values; raises ScratchError if the scratch folder cannot take them."""
+        if not len(values):
+            return
+        if self.total - self._spilled >= _HELD_VALUES:
+            self._spill()
+        self._held.append(values)
+        self.total += len(values)
+
+    def __iter__(self) -> Iterator[Counted]:
+        """Yield all counts in parts, in ascending order of their values."""
+        if not self._runs:
+            if self._held:
+                yield np.unique(np.concatenate(self._held), return_counts=True)
+            return
+        if self._held:
+            self._spill()
+        marks = np.sort(np.concatenate([run.marks for run in self._runs]))
+        bounds = list(np.unique(marks[:: _HELD_VALUES // _PAGE]))
+        for low, high in zip(bounds, [*bounds[1:], None], strict=True):
+            records = np.concatenate([self._read_range(run, low, high) for run in self._runs])
+            values, indices = np.unique(records["value"], return_inverse=True)
+            yield values, np.bincount(indices, records["count"]).astype(np.int64)
+
+    def summarise(self) -> Groups:
+        """Return how the values so far repeat."""
+        distinct = largest = 0
+        for _, counts in self:
+            distinct += len(counts)
+            largest = max(largest, int(counts.max()))
+        return Groups(distinct, self.total, largest)
+
+    def count_between(self, low: float, high: float) -> int:
+        """Return how many values are above `low` and at most `high`."""
+        return sum(int(counts[(low < values) & (values <= high)].sum()) for values, counts in self)
+
+    def _spill(self) -> None:
+        values, counts = np.unique(np.concatenate(self._held), return_counts=True)
+        records = np.empty(len(values), _record_type(values))
+        records["value"], records["count"] = values, counts
+        self._file = self._file or SpillFile(self._source)
+        offset = self._file.append(records)
+        self._runs.append(_Run(offset, len(values), values[::_PAGE].copy()))
+        self._held, self._spilled = [], self.total
+
+    def _read_range(self, run: _Run, low: Any, high: Any) -> NDArray[Any]:
+        """Return the records of a run from `low` on, and below `high` unless that is None."""
+        assert self._file is not None, "a run is in the file"
+        record = _record_type(run.marks)
+        start = _PAGE * max(int(np.searchsorted(run.marks, low)) - 1, 0)
+        stop = run.length if high is None else min(_PAGE * int(np.searchsorted(run.marks, high)), run.length)
+        records = self._file.read(run.offset + start * record.itemsize, record, stop - start)
+        is_wanted = records["value"] >= low
+        if high is not None:
+            is_wanted &= records["value"] < high
+        wanted: NDArray[Any] = records[is_wanted]
+        return wanted
+
+
+def _record_type(values: NDArray[Any]) -> np.dtype[Any]:
+    return np.dtype([("value", values.dtype), ("count", np.uint32)])
+
+
+def hash_texts(texts: Sequence[str]) -> NDArray[np.int64]:
+    """Return a 64-bit code for each text, which holds only within this process."""
+    return np.fromiter(map(hash, texts), np.int64, len(texts))
+
+
+def find_ranked(parts: Iterable[Counted], ranks: NDArray[Any]) -> NDArray[np.float64]:
+    """Return the numbers that have these positions, from 0 on, in the ascending order of all."""
+    numbers, passed = np.full(len(ranks), np.nan), 0
+    for values, counts in parts:
+        ends = passed + np.cumsum(counts)
+        is_here = (passed <= ranks) & (ranks < ends[-1])
+        numbers[is_here] = values[np.searchsorted(ends, ranks[is_here], "right")]
+        passed = int(ends[-1])
+    return numbers
+
+
+def find_quantiles(values: Sequence[float], counts: Sequence[int], shares: Sequence[float]) -> list[float]:
+    """Return `np.quantile` of values that occur so often, without repeating them in memory."""
+    order = np.argsort(values)
+    counted = [(np.array(values)[order], np.array(counts, np.int64)[order])]
+    ranks = np.array(shares) * (sum(counts) - 1)
+    below, above = find_ranked(counted, np.floor(ranks)), find_ranked(counted, np.ceil(ranks))
+    return [float(each) for each in below + (above - below) * (ranks % 1)]

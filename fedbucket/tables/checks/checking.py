@@ -1,0 +1,290 @@
+"""Check a site's file against the agreed `[table]`. The findings stay at the site and are never uploaded."""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from pydantic import Field
+
+from fedbucket.protocol.documents import Document
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
+from fedbucket.tables.blocks.streaming import needs_streaming
+from fedbucket.tables.blocks.tally import Tally
+from fedbucket.tables.checks.row_groups import RowGroups
+from fedbucket.tables.formats.cells import is_absent, names_somebody, word
+from fedbucket.tables.formats.raw import RawColumn, Skipped
+from fedbucket.tables.formats.reading import Block, read_column_names
+from fedbucket.tables.formats.sources import RawBlock, declaration_of, locate_columns, read_names
+from fedbucket.tables.rows.encoding import ends, has_target, is_included, parse_level_indices, parse_values
+from fedbucket.tables.rows.parsing import ParsedCells, read_blocks
+from fedbucket.tables.schema.persons import hash_identifiers, names_person
+
+# A stray is a text that is not an agreed level, a number or a date.
+_REPORTED_STRAYS = 10  # distinct strays that are reported per column
+_MAX_STRAYS = 10_000  # distinct strays per column, beyond which counting stops
+_DECADE = 3653  # days
+
+
+class CheckedColumn(Document):
+    """The numbers of a column's cells that are missing, outside its range or levels, and unparsable.
+
+    Attributes:
+        far_outside: those outside the range even when it is widened to powers of ten, or for dates to decades.
+        negative: the negative values of a target that is predicted as never negative.
+    """
+
+    missing: int = 0
+    outside: int = 0
+    unreadable: int = 0
+    far_outside: int = Field(0, exclude=True)
+    negative: int = Field(0, exclude=True)
+
+    def is_mostly_unfit(self, rows: int) -> bool:
+        """Return whether most non-missing cells are outside or unreadable, in a table of `rows` rows."""
+        return rows - self.missing < 2 * (self.outside + self.unreadable)
+
+
+class Checked(Document):
+    """The counts from comparing a file with the agreed schema.
+
+    Attributes:
+        missing_columns: the agreed columns that the file lacks. Training is impossible without them.
+        unknown_columns: the file's columns that the schema does not name. They are ignored.
+        rows, trained, held_out, without_target: the number of rows in total, and by use.
+        excluded: the number of rows that fail the inclusion criteria. They do not count as `without_target`.
+        classes: the number of included rows per level of the target; empty for a regression.
+        alike: the size of the largest group of rows that are identical in all agreed columns.
+        people: for each identifier column, the largest number of rows of one person.
+        trained_persons: the number of persons in the training rows; None without `table.person`.
+        strays: for each column, the counts of its most frequent texts that are not an agreed level, number or date.
+        quartiles: for each numeric column that has a unit or a plausible range, its three quartiles.
+        skipped_lines: the numbers of the malformed lines that `file.skip_malformed` left out.
+        levels: for each category, the number of rows of each agreed level, whatever the criteria.
+        contents: for each text or image of an encoder, by its digest, the number of usable rows that have it.
+        persons: the number of persons in the whole file; None without `table.person`.
+        unidentified: the number of rows that lack a person's identifier; None if no column names persons.
+        raw_durations: the columns with typed durations that neither the study nor the site converts.
+    """
+
+    missing_columns: tuple[str, ...]
+    unknown_columns: tuple[str, ...]
+    rows: int = 0
+    trained: int = 0
+    held_out: int = 0
+    without_target: int = 0
+    excluded: int = 0
+    columns: dict[str, CheckedColumn] = Field(default_factory=dict)
+    classes: dict[str, int] = Field(default_factory=dict)
+    alike: int = 0
+    people: dict[str, int] = Field(default_factory=dict)
+    trained_persons: int | None = None
+    strays: dict[str, dict[str, int]] = Field(default_factory=dict)
+    quartiles: dict[str, tuple[float, ...]] = Field(default_factory=dict)
+    skipped_lines: tuple[int, ...] = ()
+    levels: dict[str, tuple[int, ...]] = Field(default_factory=dict, exclude=True)
+    persons: int | None = Field(None, exclude=True)
+    contents: dict[bytes, int] = Field(default_factory=dict, exclude=True)
+    unidentified: int | None = Field(None, exclude=True)
+    raw_durations: tuple[str, ...] = Field((), exclude=True)
+
+    @property
+    def indistinguishable(self) -> int:
+        """How many identical rows may be one person's although no identifier says so."""
+        return self.alike if self.unidentified is None else min(self.alike, self.unidentified + 1)
+
+    @property
+    def copies(self) -> int:
+        """The number of rows whose text or image repeats that of an earlier row."""
+        return sum(self.contents.values()) - len(self.contents)
+
+
+def check(
+    path: str | Path, table: Table, observe: Callable[[RawBlock], None] | None = None, *, holdout_key: bytes = b""
+) -> Checked:
+    """Compare a file with the schema; raises TaskError if it is not a table.
+
+    Args:
+        observe: as in `read_blocks`.
+        holdout_key: as in `Splitter`.
+    """
+    missing, unknown, unused = _match_header(path, table)
+    if missing:
+        return Checked(missing_columns=missing, unknown_columns=unknown)
+    identifier_columns = [*filter(None, [table.person]), *(name for name in unused if _may_identify(table, name))]
+    is_streamed, skipped = needs_streaming(path, table), list[Skipped]()
+    cells, groups = _CellCounts(path, table), RowGroups(path, table, holdout_key, is_streamed)
+    identifiers = {name: Tally(path) for name in identifier_columns}
+    wanted = [*table.columns, *table.embedded, *identifier_columns]
+    for block in read_blocks(path, table, wanted, skipped, observe, is_streamed=is_streamed and table.uses_sums):
+        cells.add(block)
+        groups.add(block)
+        for name, tally in identifiers.items():
+            tally.add(hash_identifiers(block[name]))
+    people = {name: tally.summarise() for name, tally in identifiers.items()}
+    identified = [each.total for name, each in people.items() if name == table.person or names_person(name)]
+    counts = cells.summarise() | groups.summarise()
+    return Checked(
+        missing_columns=missing,
+        unknown_columns=unknown,
+        **counts,
+        people={name: each.largest for name, each in people.items()},
+        skipped_lines=tuple(each.line for each in skipped),
+        persons=people[table.person].distinct if table.person else None,
+        unidentified=counts["rows"] - max(identified) if identified else None,
+    )
+
+
+class _CellCounts:
+    """The counts to which each row adds by itself."""
+
+    def __init__(self, path: str | Path, table: Table) -> None:
+        self._path, self._table = path, table
+        self._totals: Counter[str] = Counter()
+        self._invalid = {name: Counter[str]() for name in table.columns}
+        self._strays = {name: Counter[str]() for name in table.columns}
+        self._levels = {
+            name: np.zeros(len(column.levels) + 1, np.int64)
+            for name, column in table.columns.items()
+            if isinstance(column, Category)
+        }
+        self._raw_durations: set[str] = set()
+
+    def add(self, block: Block) -> None:
+        self._raw_durations.update(_find_raw_durations(self._path, self._table, block))
+        self._totals.update(_count_rows(self._table, block))
+        for name, column in self._table.columns.items():
+            possible = _find_possible_range(self._table, name)
+            is_amount = name == self._table.target and (self._table.has_log_link or self._table.never_negative)
+            self._invalid[name].update(
+                _count_invalid_cells(column, block[name], self._strays[name], possible, is_amount)
+            )
+            if isinstance(column, Category):
+                indices = parse_level_indices(column, block[name])
+                self._levels[name] += np.bincount(indices, minlength=len(column.levels) + 1)
+
+    def summarise(self) -> dict[str, Any]:
+        """Return the counts as fields of `Checked`."""
+        return {
+            **{name: self._totals[name] for name in ("rows", "without_target", "excluded")},
+            "columns": {name: CheckedColumn(**counts) for name, counts in self._invalid.items()},
+            "classes": {level: self._totals[f"class {level}"] for level in self._table.classes},
+            "strays": {name: dict(each.most_common(_REPORTED_STRAYS)) for name, each in self._strays.items() if each},
+            "levels": {name: tuple(counts[:-1].tolist()) for name, counts in self._levels.items()},
+            "raw_durations": tuple(sorted(self._raw_durations)),
+        }
+
+
+def _find_raw_durations(path: str | Path, table: Table, block: Block) -> Iterable[str]:
+    for name, column in table.columns.items():
+        cells = block[name]
+        is_converted = getattr(column, "duration", None) or declaration_of(path).column(name).factor != 1
+        if not is_converted and isinstance(cells, ParsedCells) and cells.raw.durations() is not None:
+            yield name
+
+
+def _match_header(path: str | Path, table: Table) -> tuple[tuple[str, ...], tuple[str, ...], list[str]]:
+    """Return the agreed columns that a file lacks, its columns that the schema does not name, and its unused ones."""
+    needed = [*table.columns, *table.embedded, *filter(None, [table.person])]
+    if table.version == 1:
+        names = read_column_names(Path(path))
+        positions = {name: [names.index(name)] if name in names else [] for name in (*needed, *table.ignore)}
+    else:
+        names = read_names(path)
+        positions = locate_columns(names, [*needed, *table.ignore], declaration_of(path))
+    used = {place for name in needed for place in positions[name]}
+    named = {place for name in positions for place in positions[name]}
+    counts = Counter(names)
+    return (
+        tuple(name for name in needed if not positions[name]),
+        tuple(name for place, name in enumerate(names) if place not in named),
+        [name for place, name in enumerate(names) if place not in used and counts[name] == 1 and name not in needed],
+    )
+
+
+def _may_identify(table: Table, name: str) -> bool:
+    return name == table.person or names_somebody(name) or names_person(name)
+
+
+def _count_rows(table: Table, block: Block) -> Mapping[str, int]:
+    """Count a block's rows: in total, left out by reason, and per class."""
+    labelled, included = has_target(table, block), is_included(table, block)
+    totals = {
+        "rows": len(labelled),
+        "without_target": int((included & ~labelled).sum()),
+        "excluded": int((~included).sum()),
+    }
+    target = table.columns[table.target]
+    if isinstance(target, Category):
+        counts = np.bincount(parse_level_indices(target, block[table.target])[included], minlength=len(target.levels))
+        totals |= {f"class {level}": int(count) for level, count in zip(target.levels, counts, strict=False)}
+    return totals
+
+
+def _count_invalid_cells(
+    column: Numeric | Category | Date,
+    cells: Sequence[str],
+    strays: Counter[str],
+    possible: tuple[float, float] | None,
+    is_amount: bool,
+) -> dict[str, int]:
+    """Count the missing, outside and unreadable cells, and add the unrecognised texts to `strays`.
+
+    Args:
+        is_amount: whether negative numbers are counted apart, so that they never make the table unfit.
+    """
+    if isinstance(cells, ParsedCells):
+        missing = cells.missing
+    elif isinstance(column, Category):
+        missing = np.array([not word(cell) for cell in cells], np.bool_)
+    else:
+        missing = np.array([is_absent(cell) for cell in cells], np.bool_)
+    if isinstance(column, Category):
+        is_stray = (parse_level_indices(column, cells) == len(column.levels)) & ~missing
+        counts = {"outside": int(is_stray.sum())}
+    else:
+        numbers = parse_values(column, cells)
+        low, high = possible or _expected_range(column)
+        is_stray = np.isnan(numbers) & ~missing
+        counts = {"unreadable": int(is_stray.sum())}
+        if is_amount:
+            counts["negative"] = int((numbers < 0).sum())
+            numbers = numbers[numbers >= 0]
+        counts["outside"] = int(((numbers < low) | (numbers > high)).sum())
+        wide_low, wide_high = _widen_range(column, low, high)
+        counts["far_outside"] = int(((numbers < wide_low) | (numbers > wide_high)).sum())
+    if is_stray.any() and len(strays) < _MAX_STRAYS:
+        raw = cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells)
+        strays.update(text.strip()[:80] for text in raw.take(np.flatnonzero(is_stray)).texts())
+    return counts | {"missing": int(missing.sum())}
+
+
+def _widen_range(column: Numeric | Date, low: float, high: float) -> tuple[float, float]:
+    if isinstance(column, Date):
+        return _DECADE * np.floor(low / _DECADE), _DECADE * np.ceil(high / _DECADE)
+    return -_round_up_to_power(-low), _round_up_to_power(high)
+
+
+def _round_up_to_power(value: float) -> float:
+    """Return the least of 0, ±10ᵏ and infinity that is not below `value`."""
+    if value == 0 or math.isinf(value):
+        return value
+    exponent = math.log10(abs(value))
+    if value < 0:
+        return -float(f"1e{math.floor(exponent)}")
+    return float(f"1e{math.ceil(exponent)}")
+
+
+def _find_possible_range(table: Table, name: str) -> tuple[float, float] | None:
+    """Return the values that a column can have by its role, whatever its agreed range."""
+    if name == table.risk_column:
+        return 0.0, 1.0
+    return (0.0, np.inf) if name in table.non_negative else None
+
+
+def _expected_range(column: Numeric | Date) -> tuple[float, float]:
+    if isinstance(column, Numeric) and column.plausible:
+        return column.plausible
+    return (-np.inf, np.inf) if column.range is None else ends(column)

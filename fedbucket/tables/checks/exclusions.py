@@ -1,0 +1,121 @@
+"""Warnings of rows that a study leaves out although they meet its criteria. They quote rows, and are never sent."""
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.tables.blocks.tally import Tally, find_ranked
+from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.rows.columns import Columns
+from fedbucket.wording import SPACE, some
+
+MANY = 0.1  # share of the included rows
+_STRONG = 0.1  # difference between two outcomes' shares of left-out rows
+_SIGNIFICANT = 3.3  # standard errors: one false alarm in a thousand tables
+_REMEDY = "Fill in or declare these cells, or choose other columns."
+
+
+def warn_of_many(table: Table, checked: Sequence[Checked], incomplete: int, where: str = "") -> Iterator[Notice]:
+    """Yield a notice if some files lose many of their included rows, but not all.
+
+    Args:
+        incomplete: how many rows have an outcome, and lack something else that the model needs.
+        where: words that name the site, such as " at lyon".
+    """
+    included = sum(each.rows - each.excluded for each in checked)
+    lost = incomplete + sum(each.without_target for each in checked)
+    if not MANY * included < lost < included:
+        return
+    gaps = Counter[str]()
+    for name in table.columns if incomplete else [table.target]:
+        for cells in (each.columns[name] for each in checked):
+            gaps[name] += (
+                cells.missing + cells.unreadable + (cells.outside if table.columns[name].kind == "category" else 0)
+            )
+    if table.person is not None:
+        gaps[table.person] = sum(each.unidentified or 0 for each in checked)
+    detail = f"That is {lost:,} of {included:,} ({_percent(lost / included)}){_name_causes(gaps, lost)}."
+    yield Notice("biased-exclusion", f"Many rows are left out{where}, which can bias the result.", detail, _REMEDY)
+
+
+class OutcomeLosses:
+    """The outcomes of all rows and of the usable ones, counted part by part."""
+
+    def __init__(self, table: Table) -> None:
+        self._table = table
+        self._all, self._usable, self._gaps = Tally(), Tally(), Counter[str]()
+
+    @property
+    def usable(self) -> int:
+        """The number of usable rows."""
+        return self._usable.total
+
+    @property
+    def lost(self) -> int:
+        """The number of the others."""
+        return self._all.total - self.usable
+
+    def add(self, rows: Columns, usable: Columns) -> None:
+        """Count more rows, and those of them that are usable."""
+        self._all.add(rows.values[self._table.target].copy())  # a view would keep its whole block
+        self._usable.add(usable.values[self._table.target].copy())
+        self._gaps.update(_count_gaps(self._table, rows))
+        self._gaps.subtract(_count_gaps(self._table, usable))
+
+    def warn(self, where: str = "") -> Iterator[Notice]:
+        """Yield a notice if the share of rows that are left out differs strongly between outcomes."""
+        contrast = max(self._list_contrasts(), default=None) if self.usable and self.lost else None
+        if contrast is None:
+            return
+        own, others, outcome = contrast
+        detail = f"{_percent(own)} of the rows with {outcome} are left out, and {_percent(others)} of the others"
+        table, remedy = self._table, _REMEDY
+        if table.survival or (table.validation and table.validation.time):
+            remedy += " A censored row needs the time of its last follow-up."
+        sentence = f"Which rows are left out{where} depends strongly on the outcome, which biases the result."
+        yield Notice("biased-exclusion", sentence, f"{detail}{_name_causes(self._gaps, self.lost)}.", remedy)
+
+    def _list_contrasts(self) -> Iterator[tuple[float, float, str]]:
+        """Yield the shares that an outcome and all others lose, where the first is clearly larger."""
+        rows = self._all.total
+        overall = self.lost / rows
+        for outcome, low, high in self._list_outcomes():
+            before, after = (each.count_between(low, high) for each in (self._all, self._usable))
+            if 0 < before < rows:
+                own, others = 1 - after / before, 1 - (self.usable - after) / (rows - before)
+                error = math.sqrt(overall * (1 - overall) * (1 / before + 1 / (rows - before)))
+                if own - others > max(_STRONG, _SIGNIFICANT * error) and before - after > 2:
+                    yield own, others, outcome
+
+    def _list_outcomes(self) -> Iterator[tuple[str, float, float]]:
+        """Yield each class, or both ends of a numeric outcome, with its bounds for `Tally.count_between`."""
+        name = self._table.target
+        for index, level in enumerate(self._table.classes):
+            yield f"{name!r} = {level!r}", index - 1, index
+        if not self._table.classes:
+            low, high = find_ranked(self._all, np.floor(np.array([0.25, 0.75]) * (self._all.total - 1)))
+            yield f"a low {name!r}", -math.inf, low
+            yield f"a high {name!r}", high, math.inf
+
+
+def _count_gaps(table: Table, rows: Columns) -> Counter[str]:
+    gaps = Counter[str]()
+    for name, column in table.columns.items():
+        cells = rows.values[name]
+        gaps[name] = int(
+            np.count_nonzero(cells == len(column.levels) if isinstance(column, Category) else np.isnan(cells))
+        )
+    return gaps
+
+
+def _name_causes(gaps: Counter[str], lost: int) -> str:
+    columns = [repr(name) for name, cells in gaps.most_common() if cells > MANY * lost]
+    return f", mainly for lack of a valid {some(columns)}" if columns else ""
+
+
+def _percent(share: float) -> str:
+    return f"{100 * share:.0f}{SPACE}%"

@@ -1,0 +1,97 @@
+"""The counts of `check` that compare rows with each other. They cover every row, in bounded memory."""
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedbucket.protocol.settings import Numeric, Table
+from fedbucket.tables.blocks.table import open_rows
+from fedbucket.tables.blocks.tally import Tally, find_ranked, hash_texts
+from fedbucket.tables.formats.reading import Block
+from fedbucket.tables.rows.encoding import Splitter, select_rows
+from fedbucket.tables.rows.holdout import hash_rows_by_key, text_code
+from fedbucket.tables.rows.parsing import ParsedCells
+
+_QUARTILES = np.array([0.25, 0.5, 0.75])
+
+
+class RowGroups:
+    """Counts the training and held-out rows, the identical rows, and the quartiles.
+
+    Args:
+        is_streamed: whether each block is split by itself, and then forgotten.
+    """
+
+    def __init__(self, source: str | Path, table: Table, holdout_key: bytes, is_streamed: bool) -> None:
+        self._source, self._table, self._holdout_key, self._is_streamed = source, table, holdout_key, is_streamed
+        self._splitter = Splitter(table, source, holdout_key)
+        self._persons = [np.empty(0, np.int64)]  # of the splitter's rows
+        self._rows = self._held_out = 0
+        self._contents: Counter[bytes] = Counter()
+        self._row_hashes, self._trained_persons = Tally(source), Tally(source)
+        self._numbers = {
+            name: Tally(source)
+            for name, column in table.columns.items()
+            if isinstance(column, Numeric) and (column.unit or column.plausible)
+        }
+
+    def add(self, block: Block) -> None:
+        """Count the next rows."""
+        table = self._table
+        self._splitter.add(block)
+        if table.version == 1:
+            rows = zip(*(block[name] for name in table.columns), strict=True)
+            self._row_hashes.add(np.fromiter(map(hash, rows), np.int64))
+        identifiers = block[table.person] if table.person else None
+        if isinstance(identifiers, ParsedCells):
+            self._persons.append(hash_texts(identifiers.keys)[identifiers.key_indices[select_rows(table, block)]])
+        if self._is_streamed:
+            self._count_split()
+
+    def summarise(self) -> dict[str, Any]:
+        """Return the counts as fields of `Checked`."""
+        if not self._is_streamed:
+            self._count_split()
+        alike, held_out = self._row_hashes.summarise().largest, self._held_out
+        if alike > 1 and self._is_streamed and self._splits_identical_rows():
+            with open_rows(self._source, self._table, holdout_key=self._holdout_key) as rows:
+                held_out = rows.counts.held_out
+        return {
+            "trained": self._rows - held_out,
+            "held_out": held_out,
+            "trained_persons": self._trained_persons.summarise().distinct if self._table.person else None,
+            "alike": alike,
+            "contents": dict(self._contents),
+            "quartiles": {
+                name: tuple(find_ranked(numbers, np.round(_QUARTILES * (numbers.total - 1))).tolist())
+                for name, numbers in self._numbers.items()
+                if numbers.total
+            },
+        }
+
+    def _splits_identical_rows(self) -> bool:
+        """Return whether the caller needs a split that depends on a row's index among identical ones."""
+        table = self._table
+        is_wanted = table.holdout != "secret" or bool(self._holdout_key)
+        return is_wanted and table.holds_out_rows and table.person is None
+
+    def _count_split(self) -> None:
+        """Count the splitter's rows, and forget them."""
+        table, is_held_out, parsed = self._table, self._splitter.held_out(), self._splitter.parsed()
+        self._rows += len(is_held_out)
+        self._held_out += int(is_held_out.sum())
+        self._contents.update(filter(None, self._splitter.contents()))
+        if table.person:
+            self._trained_persons.add(np.concatenate(self._persons)[~is_held_out])
+        for name in table.embedded:  # rows with an empty input are left out, so they cannot be duplicates
+            has_input = np.array([bool(cell) for cell in parsed[name]], np.bool_)
+            parsed[name] = np.array([text_code(cell) for cell in parsed[name]])
+            parsed = {column: values[has_input] for column, values in parsed.items()}
+        if table.version > 1:
+            self._row_hashes.add(hash_rows_by_key(list(parsed.values()), self._holdout_key))
+        for name, numbers in self._numbers.items():
+            numbers.add(parsed[name][~np.isnan(parsed[name])])
+        self._splitter = Splitter(table, self._source, self._holdout_key)
+        del self._persons[1:]

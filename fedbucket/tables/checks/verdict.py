@@ -1,0 +1,114 @@
+"""Whether `join` and `approve` accept a table under differential privacy.
+
+The parent sees the outcome without a charge, and chooses the schema. A refusal therefore rests only on the header, the
+declaration, and counts whose thresholds the schema cannot move to one person:
+
+- whether a single value of a category has `FREQUENT` rows. A total over chosen levels could be tuned.
+- how many numbers or dates are unreadable, or outside the range after it is widened to a fixed, coarse grid. A
+  risk's range is always 0 to 1.
+- how many lines are malformed, and how many cells show another format.
+
+Whatever else `fitness.assess` refuses becomes a warning for the person who decides.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from fedbucket.protocol.errors import LimitExceeded, TaskError
+from fedbucket.protocol.settings import Category, FileFormat, Table
+from fedbucket.tables.checks.checking import Checked, check
+from fedbucket.tables.checks.fitness import (
+    FREQUENT,
+    Fitness,
+    assess,
+    detect_and_check,
+    list_format_problems,
+    list_losses,
+)
+from fedbucket.tables.detect.file_section import column_heading
+from fedbucket.tables.formats.sources import Source, declaration_of
+from fedbucket.wording import count
+
+_LAYOUT = ("quoting", "multiline", "skip_malformed")  # what `assess` detects from the lines, whatever the schema
+
+
+def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -> Fitness:
+    """Return how a table fits the schema of a private study; raises TaskError if it cannot be read at all."""
+    if table.version == 1:
+        checked = check(source, table)
+        return Fitness(checked, list(_list_refused_losses(checked, table, FileFormat()).values()), warnings=[])
+    given = declaration_of(source)
+    tolerant = skipping_malformed(source) if table.uses_sums else Source.of(source, given)
+    detection, checked = detect_and_check(tolerant, table, FREQUENT, holdout_key=holdout_key)
+    losses = _list_refused_losses(checked, table, given)
+    problems = list_format_problems(detection, checked)
+    problems += [loss for name, loss in losses.items() if name not in detection.ambiguous]
+    strict = _assess_strictly(source, table, checked)
+    warnings = [] if problems else strict.problems
+    if checked.skipped_lines and not given.skip_malformed:
+        skipped = f"{count(len(checked.skipped_lines), 'malformed line')} would be left out of the study"
+        if has_too_many_malformed(len(checked.skipped_lines), checked.rows):
+            problems, warnings = [*problems, skipped, *warnings], []
+        else:
+            warnings = [skipped, *warnings]
+    layout = (strict.proposed or given).model_dump(include=set(_LAYOUT), exclude_defaults=True)
+    proposed = FileFormat.model_validate(
+        detection.declared.model_dump(exclude={"skip_malformed"}, exclude_defaults=True) | layout
+    )
+    is_new = proposed.model_dump() != given.model_dump()
+    return replace(strict, checked=checked, problems=problems, proposed=proposed if is_new else None, warnings=warnings)
+
+
+def skipping_malformed(source: str | Path) -> Source:
+    """Return a source whose malformed lines are left out, as they are in the rounds of a private study."""
+    return Source.of(source, declaration_of(source).model_copy(update={"skip_malformed": True}))
+
+
+def has_too_many_malformed(malformed: int, rows: int) -> bool:
+    """Return whether so many lines, more than a quarter, are malformed that the file is not what was declared."""
+    return malformed >= FREQUENT and 3 * malformed > rows
+
+
+def _assess_strictly(source: str | Path, table: Table, checked: Checked) -> Fitness:
+    try:
+        return assess(source, table, is_private=True)
+    except LimitExceeded:
+        raise
+    except TaskError as error:
+        return Fitness(checked, [str(error)])
+
+
+def _list_refused_losses(checked: Checked, table: Table, declared: FileFormat) -> dict[str, str]:
+    described, generic = dict(list_losses(checked, table)), "many values are not as agreed: correct or declare them"
+    remedy = ", or `accept = true` to use it as it is" if table.version > 1 else ""
+    return {
+        name: f"{name!r}: {described.get(name, generic)} in {column_heading(name)}{remedy}"
+        for name in _list_lost_columns(checked, table)
+        if not declared.column(name).accept
+    }
+
+
+def _list_lost_columns(checked: Checked, table: Table) -> Iterator[str]:
+    for name, counts in checked.columns.items():
+        if name in table.non_negative:
+            is_lost = counts.outside + counts.unreadable >= FREQUENT
+        elif name == table.risk_column and counts.outside >= FREQUENT:
+            is_lost = True
+        elif isinstance(table.columns[name], Category):
+            is_lost = table.version > 1 and _is_spelled_otherwise(checked, table, name)
+        else:
+            unfit = counts.far_outside + counts.unreadable
+            is_lost = unfit >= FREQUENT and 2 * unfit > checked.rows - counts.missing
+        if is_lost:
+            yield name
+
+
+def _is_spelled_otherwise(checked: Checked, table: Table, name: str) -> bool:
+    """Return whether an unlisted value is frequent, while a class of the target, or every level of an input, is not."""
+    if max(checked.strays.get(name, {}).values(), default=0) < FREQUENT:
+        return False
+    is_frequent = [rows >= FREQUENT for rows in checked.levels[name]]
+    if name != table.outcome:
+        return not any(is_frequent) and name not in table.include
+    return table.survival is not None or not all(is_frequent[index] for index in table.included_levels(name))

@@ -1,0 +1,137 @@
+"""The distinct values of a file's columns, from which `new` and `check` detect its format. Nothing is uploaded."""
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+from numpy.random import Generator, default_rng  # noqa: TID251 - seeded, so that a file always has the same survey
+
+from fedbucket.tables.blocks.size import is_large
+from fedbucket.tables.formats.normalising import is_missing, parse_number
+from fedbucket.tables.formats.raw import RawColumn, Skipped, typed_text
+from fedbucket.tables.formats.sources import RawBlock, Source, read_raw
+
+_MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
+_SAMPLE_ROWS = 100  # rows of each further block
+_LARGE_DISTINCT = 150_000  # distinct values that are kept of a large table, over all columns
+_FEWEST_KEPT, _MOST_KEPT = 3000, 20_000  # of these, per column
+_FEWEST_SAMPLED = 300  # per column and file, however many files there are
+
+
+@dataclass
+class Survey:
+    """The value counts of a file's columns.
+
+    Attributes:
+        values: by column, how many rows have each text.
+        sampled: the columns with so many distinct values that only some rows were counted.
+        durations, categories: the columns that a typed file declares as such. Durations are counted in days.
+        orders: by column, each order of levels that a part of the file declares.
+        is_large: whether the table is. Each of its rows is then equally likely to be in a column's sample.
+        files: how many files share the size of that sample.
+    """
+
+    values: dict[str, Counter[str]]
+    rows: int = 0
+    separator: str = ""
+    sampled: set[str] = field(default_factory=set)
+    skipped: list[Skipped] = field(default_factory=list)
+    durations: set[str] = field(default_factory=set)
+    categories: set[str] = field(default_factory=set)
+    orders: dict[str, set[tuple[str, ...]]] = field(default_factory=dict)
+    is_large: bool = False
+    files: int = 1
+    _rates: dict[str, float] = field(default_factory=dict)
+    _random: Generator = field(default_factory=lambda: default_rng(0), compare=False)
+    _present: dict[str, Counter[str]] = field(default_factory=dict)
+
+    def add_block(self, block: RawBlock) -> None:
+        """Count the next rows of the surveyed columns."""
+        for name in self.values:
+            cells = block.columns[name]
+            self.add(name, cells)
+        self.rows += len(cells)
+        self.separator = block.separator
+
+    def add(self, name: str, cells: RawColumn) -> None:
+        """Count the next cells of a column."""
+        counts, cells = self.values[name], self._read_type(name, cells)
+        if self.is_large:
+            self._add_evenly(name, cells)
+            return
+        if name not in self.sampled and self.rows + len(cells) > _MAX_DISTINCT * 2:
+            probe = cells.take(np.arange(min(len(cells), _MAX_DISTINCT * 2))).distinct()[0]
+            if max(len(counts), len(probe)) > _MAX_DISTINCT:
+                self.sampled.add(name)
+        if name in self.sampled:
+            size = _SAMPLE_ROWS if counts else _MAX_DISTINCT
+            cells = cells.take(np.unique(np.linspace(0, len(cells) - 1, size).astype(np.intp)))
+        self._count(name, cells)
+
+    def _add_evenly(self, name: str, cells: RawColumn) -> None:
+        """Count each cell with the column's rate, which is halved, also for earlier cells, until few values remain."""
+        rate, has_empty = self._rates.get(name, 1.0), "" in self.values[name] or cells.has_empty()
+        if rate < 1:
+            cells = cells.take(np.flatnonzero(self._random.random(len(cells)) < rate))
+        self._count(name, cells)
+        counts = self.values[name]
+        while len(counts) > self._limit_distinct(name):
+            kept = self._random.binomial(np.array(list(counts.values())), 0.5).tolist()
+            counts = Counter({text: rows for text, rows in zip(counts, kept, strict=True) if rows})
+            rate /= 2
+            self.sampled.add(name)
+        if has_empty:  # however rare they are, the proposal must provide for them
+            counts.setdefault("", 1)
+        self.values[name], self._rates[name] = counts, rate
+
+    def _limit_distinct(self, name: str) -> int:
+        most = min(max(_LARGE_DISTINCT // len(self.values), _FEWEST_KEPT), _MOST_KEPT)
+        fewest = _FEWEST_SAMPLED if name in self.sampled else min(most, _MAX_DISTINCT)
+        return max(most // self.files, fewest)
+
+    def _count(self, name: str, cells: RawColumn) -> None:
+        counts = self.values[name]
+        texts, indices = cells.distinct()
+        for text, rows in zip(texts, np.bincount(indices).tolist(), strict=True):
+            counts[text] += rows
+
+    def _read_type(self, name: str, cells: RawColumn) -> RawColumn:
+        """Record what the file declares about a column, and return its cells with any durations in days."""
+        if cells.is_category:
+            self.categories.add(name)
+        if cells.level_order:
+            self.orders.setdefault(name, set()).add(tuple(cells.level_order))
+        days = cells.durations()
+        if days is None:
+            return cells
+        self.durations.add(name)
+        return RawColumn([typed_text(day) or text for day, text in zip(days.tolist(), cells.texts(), strict=True)])
+
+    def present(self, name: str) -> Counter[str]:
+        """Return the counts of a column without its missing values."""
+        if name not in self._present:
+            counts = self.values[name].items()
+            self._present[name] = Counter({text: rows for text, rows in counts if not is_missing(text)})
+        return self._present[name]
+
+    def holds_numbers(self, name: str, share: float) -> bool:
+        """Return whether at least that share of a column's values are numbers."""
+        present = self.present(name)
+        numbers = sum(rows for text, rows in present.items() if not math.isnan(parse_number(text)))
+        return numbers >= share * present.total() > 0
+
+
+def take_survey(source: Source, names: Sequence[str], files: int = 1) -> Survey:
+    """Read a table once and count the values of some columns; raises TaskError if it is malformed.
+
+    Args:
+        files: above 1, the table is one of so many that are large together.
+    """
+    survey = Survey({name: Counter() for name in names}, files=files)
+    if names:
+        survey.is_large = files > 1 or is_large(source, len(names))
+        for block in read_raw(source, names, survey.skipped):
+            survey.add_block(block)
+    return survey

@@ -1,0 +1,1 @@
+"""Readers that turn CSV files, Parquet files, workbooks and image folders into cells."""

@@ -1,0 +1,230 @@
+"""Columns in Apache Arrow: Parquet files, and a faster path for CSV text that has only one possible reading."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+from pyarrow import compute, csv
+
+from fedbucket.protocol.errors import LimitExceeded, TaskError
+from fedbucket.tables.formats.limits import MAX_CELL
+from fedbucket.tables.formats.progress import Advance
+from fedbucket.tables.formats.raw import BLOCK_ROWS, Indices, RawColumn, RawTable, typed_text
+
+_BLOCK_BYTES = 2**25  # bytes of Parquet that are decoded at a time
+_CACHED_BYTES = 2**17  # bytes of CSV that are parsed at a time, so that they stay in the CPU cache
+_BUFFER_BYTES = 2**16  # per column of Parquet; without a buffer, a whole row group is read at once
+_TICKS_PER_DAY = {"s": 86_400, "ms": 86_400e3, "us": 86_400e6, "ns": 86_400e9}
+_MOST_DECLARED_LEVELS = 10_000
+
+
+class ArrowColumn(RawColumn):
+    """Cells in an Arrow array."""
+
+    @property
+    def array(self) -> Any:
+        """The array."""
+        return self._cells
+
+    def has_empty(self) -> bool:
+        return bool(self._cells.null_count)
+
+
+class ArrowText(ArrowColumn):
+    """Cells in an Arrow string array, in which null is an empty cell."""
+
+    def texts(self) -> Sequence[str]:
+        return [cell or "" for cell in self._cells.to_pylist()]
+
+    def take(self, rows: Indices) -> RawColumn:
+        return ArrowText(self._cells.take(rows))
+
+    def distinct(self) -> tuple[list[str], Indices]:
+        encoded = self._without_oversized().dictionary_encode(null_encoding="encode")
+        return [text or "" for text in encoded.dictionary.to_pylist()], encoded.indices.to_numpy().astype(np.intp)
+
+    def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
+        cells, values = self._without_oversized(), None
+        if thousands != ".":
+            with suppress(pa.ArrowInvalid):
+                cells[:64].cast(pa.float64())  # a cast that fails is slow
+                values = _to_floats(cells)
+        if values is None:
+            marks = ".,".replace(thousands, "")
+            is_plain = compute.match_substring_regex(cells, f"^-?[0-9]+([{marks}][0-9]+)?$")
+            plain = compute.if_else(is_plain, cells, None)
+            values = _to_floats(compute.replace_substring(plain, ",", ".") if "," in marks else plain)
+        return values, np.flatnonzero(np.isnan(values) & cells.is_valid().to_numpy(zero_copy_only=False))
+
+    def without_times(self) -> RawColumn:
+        cells = self._without_oversized()
+        has_time = compute.match_substring_regex(cells, "^[0-9]{4}-[0-9]{2}-[0-9]{2}[ T][0-9]")
+        return ArrowText(compute.if_else(has_time, compute.utf8_slice_codeunits(cells, 0, 10), cells))
+
+    def _without_oversized(self) -> Any:
+        if (compute.max(compute.binary_length(self._cells)).as_py() or 0) <= MAX_CELL:
+            return self._cells
+        return compute.if_else(compute.greater(compute.utf8_length(self._cells), MAX_CELL), None, self._cells)
+
+
+class ArrowDurations(ArrowText):
+    """Cells in an Arrow array of durations. Their texts are the stored ticks, as every version has read them."""
+
+    def __init__(self, cells: Any) -> None:
+        super().__init__(cells.cast(pa.string()))
+        self._typed = cells
+
+    def durations(self) -> NDArray[np.float64]:
+        return _to_floats(self._typed.cast(pa.int64())) / _TICKS_PER_DAY[self._typed.type.unit]
+
+
+class ArrowNumbers(ArrowColumn):
+    """Cells in a numeric Arrow array. No decimal mark applies to them."""
+
+    def texts(self) -> Sequence[str]:
+        return ArrowText(self._cells.cast(pa.string())).texts()
+
+    def take(self, rows: Indices) -> RawColumn:
+        return ArrowNumbers(self._cells.take(rows))
+
+    def distinct(self) -> tuple[list[str], Indices]:
+        texts, indices = ArrowText(self._cells.cast(pa.string())).distinct()
+        if pa.types.is_integer(self._cells.type):
+            return texts, indices
+        return [_normalise_number(text) for text in texts], indices
+
+    def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
+        is_exact = pa.types.is_float64(self._cells.type) or pa.types.is_integer(self._cells.type)
+        # Through text, a float32 of 1.1 becomes 1.1 and not 1.100000024.
+        return _to_floats(self._cells if is_exact else self._cells.cast(pa.string())), np.empty(0, np.intp)
+
+
+def _normalise_number(text: str) -> str:
+    """Return a number as `typed_text` does. An integer keeps all digits, since it may be an identifier."""
+    whole, _, fraction = text.partition(".")
+    is_integer = whole.removeprefix("-").isdigit() and not fraction.strip("0")
+    return whole if is_integer or not text else typed_text(float(text))
+
+
+def _to_floats(cells: Any) -> NDArray[np.float64]:
+    values = cells.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
+    return np.where(np.isfinite(values), values, np.nan)
+
+
+def split_lines(text: str, separator: str, quoting: bool, width: int, places: Sequence[int]) -> list[RawColumn] | None:
+    """Return columns of CSV lines, or None unless each line is a well-formed row of exactly `width` cells."""
+    if not separator.isascii() or "\0" in text or text.startswith("\ufeff"):
+        return None
+    data = text.encode(errors="replace")
+    if quoting and '"' in text:
+        mark = f"\\x{ord(separator):02x}"
+        cell = f'(?:"(?:[^"\\n]|"")*"|[^"\\n{mark}]*)'
+        if not compute.match_substring_regex(pa.array([data]), f"\\A(?:{cell}[{mark}\\n])*\\z")[0].as_py():
+            return None
+    names = [str(place) for place in range(width)]
+    used = [names[place] for place in dict.fromkeys(places)]
+    # Arrow refuses a row that is longer than a block. The caller then splits the lines itself.
+    block_size = max(_CACHED_BYTES, min(256 * data.find(b"\n"), len(data) + 1))
+    try:
+        table = csv.read_csv(
+            pa.BufferReader(data),
+            csv.ReadOptions(column_names=names, use_threads=False, block_size=block_size),
+            csv.ParseOptions(delimiter=separator, quote_char='"' if quoting else False),
+            csv.ConvertOptions(
+                column_types=dict.fromkeys(used, pa.string()),
+                include_columns=used,
+                null_values=[""],
+                strings_can_be_null=True,
+                check_utf8=False,
+            ),
+        )
+    except pa.ArrowInvalid:
+        return None
+    columns = [table[names[place]] for place in places]
+    return [ArrowText(each.chunk(0) if each.num_chunks == 1 else each.combine_chunks()) for each in columns]
+
+
+def open_parquet(path: Path) -> RawTable:
+    """Open a Parquet file; raises TaskError if it is damaged."""
+    from pyarrow import parquet
+
+    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        wanted, rows_read = [names[place] for place in places], 0
+        try:
+            with parquet.ParquetFile(
+                path, coerce_int96_timestamp_unit="ms", buffer_size=_BUFFER_BYTES, pre_buffer=False
+            ) as file:
+                size = _choose_block_rows(file.metadata, set(wanted))
+                for batch in file.iter_batches(size, columns=list(dict.fromkeys(wanted)), use_threads=False):
+                    yield [_wrap_with_levels(batch.column(name), name in categoricals) for name in wanted]
+                    rows_read += len(batch)
+                    advance(rows_read / max(file.metadata.num_rows, 1))
+        except MemoryError as error:
+            raise LimitExceeded(
+                f"{path}: it does not fit in memory: export fewer rows, columns or long cells"
+            ) from error
+        except (pa.ArrowException, OSError) as error:
+            raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
+
+    try:
+        schema = parquet.read_schema(path)
+    except (pa.ArrowException, OSError) as error:
+        raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
+    names, categoricals = list(schema.names), _list_categoricals(schema)
+    return RawTable(names, read)
+
+
+def _list_categoricals(schema: Any) -> set[str]:
+    """Return the columns that pandas wrote as categorical. Parquet itself keeps that only for strings."""
+    try:
+        return {
+            each["field_name"] for each in schema.pandas_metadata["columns"] if each["pandas_type"] == "categorical"
+        }
+    except (TypeError, KeyError, ValueError):  # another program wrote the file
+        return set()
+
+
+def _wrap_with_levels(cells: Any, is_categorical: bool) -> RawColumn:
+    """Return a column with its declared levels. An unordered dictionary alone may be mere compression."""
+    column, has_dictionary = _wrap_column(cells), pa.types.is_dictionary(cells.type)
+    is_ordered = has_dictionary and cells.type.ordered
+    column.is_category = is_categorical or is_ordered
+    if has_dictionary and column.is_category and len(cells.dictionary) <= _MOST_DECLARED_LEVELS:
+        levels = list(_wrap_column(cells.dictionary).texts())
+        if is_ordered or levels != sorted(levels):  # pandas sorts the levels unless somebody has arranged them
+            column.level_order = levels
+    return column
+
+
+def _choose_block_rows(metadata: Any, wanted: set[str]) -> int:
+    """Return how many rows to decode at a time: fewer if they are wide, judging by the first row group."""
+    if not metadata.num_row_groups:
+        return BLOCK_ROWS
+    group = metadata.row_group(0)
+    columns = map(group.column, range(group.num_columns))
+    size = sum(each.total_uncompressed_size for each in columns if each.path_in_schema in wanted)
+    if size <= _BLOCK_BYTES:
+        return BLOCK_ROWS
+    return int(np.clip(group.num_rows * _BLOCK_BYTES // size, 1, BLOCK_ROWS))
+
+
+def _wrap_column(cells: Any) -> RawColumn:
+    if pa.types.is_dictionary(cells.type):
+        cells = cells.dictionary_decode()
+    kind = cells.type
+    if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind):
+        return ArrowNumbers(cells)
+    if pa.types.is_duration(kind):
+        return ArrowDurations(cells)
+    if pa.types.is_nested(kind):
+        return RawColumn([f"<{kind}>"] * len(cells))
+    try:
+        text = cells.cast(pa.string())
+        text.validate(full=True)
+        return ArrowText(text)
+    except pa.ArrowInvalid:  # bytes that are not UTF-8
+        return RawColumn([(cell or b"").decode(errors="replace") for cell in cells.cast(pa.binary()).to_pylist()])

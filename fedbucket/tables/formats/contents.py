@@ -1,0 +1,42 @@
+"""The identity of an encoder's images and texts: their content alone, whatever their path, label or position."""
+
+import hashlib
+from collections.abc import Iterable
+from functools import lru_cache
+from pathlib import Path
+from stat import S_ISREG
+
+from fedbucket.protocol.settings.tables.encoder import Encoder
+from fedbucket.tables.formats.limits import MAX_IMAGE
+from fedbucket.tables.formats.sources import remote_images_of
+
+
+def folder_of(source: str | Path) -> Path:
+    """Return what the image paths of a table are relative to: the folder that it is, or lies in."""
+    return Path(source) if Path(source).is_dir() else Path(source).parent
+
+
+def digest_contents(encoder: Encoder, cells: Iterable[str], source: str | Path) -> list[bytes]:
+    """Return the SHA-256 of each text or image file; empty for an empty text, and for a file that cannot be read."""
+    if encoder.reads == "text":
+        return [hashlib.sha256(cell.encode(errors="replace")).digest() if cell else b"" for cell in cells]
+    remote, folder = remote_images_of(source), folder_of(source)
+    if remote is not None:
+        return [remote.digest(cell) for cell in cells]
+    return [_digest_image(folder / cell) for cell in cells]
+
+
+def _digest_image(path: Path) -> bytes:
+    try:
+        status = path.stat()
+        if not S_ISREG(status.st_mode) or not 0 < status.st_size <= MAX_IMAGE:
+            return b""
+        return _digest_file(str(path), (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+    except (OSError, ValueError):
+        return b""
+
+
+@lru_cache(maxsize=2**19)  # every round asks again
+def _digest_file(path: str, version: tuple[int, ...]) -> bytes:
+    with Path(path).open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()

@@ -1,0 +1,252 @@
+"""CSV and other delimited text, plain or compressed, as a site declared it.
+
+A row is one line unless `multiline` is declared, so that a stray quotation mark cannot swallow other rows. The standard
+library's reader is not used because it refuses a long cell, by a limit that is global to the process.
+"""
+
+import bz2
+import codecs
+import gzip
+import io
+import lzma
+import re
+import zipfile
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import lru_cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import IO, Any
+
+from fedbucket.protocol.errors import LimitExceeded, TaskError
+from fedbucket.protocol.settings import FileFormat
+from fedbucket.tables.formats.limits import MAX_ROW, MAX_TEXT
+from fedbucket.tables.formats.progress import Advance
+from fedbucket.tables.formats.raw import RawColumn, RawTable, Skipped
+from fedbucket.tables.formats.reading import WESTERN
+
+SEPARATORS = ",;\t|"
+_CHUNK_CHARACTERS = 2**23  # split at a time
+_COMPRESSED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh91AY": bz2.open, b"\xfd7zXZ": lzma.open}
+_BYTE_ORDER_MARKS = {
+    codecs.BOM_UTF8: "utf-8-sig",
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+_INSIDE_QUOTES = re.compile(r'(?:[^"]++|"")*+')
+_FIX_HINT = "`fedbucket check --fix` proposes the [file] section of client.toml"
+
+
+@contextmanager
+def open_bytes(path: Path, stored: IO[bytes] | None = None) -> Iterator[IO[bytes]]:
+    """Open a file, decompressing gzip, bzip2, xz and a zip of one file; raises TaskError if it is damaged.
+
+    Args:
+        stored: the file, if the caller has opened it to follow the position on disk.
+    """
+    try:
+        with ExitStack() as stack:
+            file: IO[bytes] = stored or stack.enter_context(path.open("rb"))
+            head = re.sub(rb"^BZh\d", b"BZh9", file.read(8))
+            file.seek(0)
+            if head.startswith(b"PK\x03\x04"):
+                archive = stack.enter_context(zipfile.ZipFile(file))
+                members = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
+                if len(members) != 1:
+                    raise TaskError(f"{path}: expected one file in the archive, got {len(members)}: unpack it")
+                file = stack.enter_context(archive.open(members[0]))
+            elif opener := next((each for mark, each in _COMPRESSED.items() if head.startswith(mark)), None):
+                file = stack.enter_context(opener(file))
+            yield file
+    except (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, UnicodeError, RuntimeError) as error:
+        raise TaskError(f"{path}: expected a readable table file: {error}") from error
+
+
+@contextmanager
+def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None) -> Iterator[IO[str]]:
+    """Open a text file. Without an encoding or a byte order mark, each byte that is not UTF-8 is Windows-1252."""
+    with open_bytes(path, stored) as file:
+        head = file.read(4)
+        file.seek(0)
+        codec = next((name for mark, name in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), encoding)
+        if codec is None and len(head) == 4 and head.count(0) == 2:
+            codec = "utf-16-le" if head[0] else "utf-16-be"
+        errors = WESTERN if codec in (None, "utf-8-sig") else "replace"
+        with io.TextIOWrapper(file, codec or "utf-8", errors) as text:
+            yield text
+
+
+@lru_cache
+def _cell_pattern(separator: str) -> re.Pattern[str]:
+    mark = re.escape(separator)
+    space = "" if separator == " " else " *+"
+    return re.compile(rf'{space}(?:"((?:[^"]++|"")*+)(?:"{space}(?={mark}|\Z)|(\Z))|(?!")([^{mark}]*+))')
+
+
+def split_row(line: str, separator: str, quoting: bool = True) -> list[str] | str:
+    """Return the cells of a row; "open" if a quoted cell is not closed; "stray" if text follows a closing quote."""
+    if not quoting or '"' not in line:
+        return line.split(separator)
+    cells, position, pattern = [], 0, _cell_pattern(separator)
+    while position <= len(line):
+        if (cell := pattern.match(line, position)) is None:
+            return "stray"
+        if cell[2] is not None:
+            return "open"
+        cells.append(cell[0] if cell[1] is None else cell[1].replace('""', '"'))
+        position = cell.end() + 1
+    return cells
+
+
+def _read_header(path: Path, file: IO[str], declared: FileFormat) -> tuple[list[str], str, int]:
+    """Return the names, the separator, and the number of the header's last line."""
+    separator, number = declared.separator, 0
+    while line := file.readline(MAX_ROW):
+        number += 1
+        if number == 1 and (named := re.fullmatch(r'"?sep=(.)"?[,;]*\n', line)):
+            separator = separator or named[1]
+        elif number > declared.title_lines and line.strip(f' \n"{SEPARATORS}'):
+            break
+    if other_format := _name_other_format(line):
+        raise TaskError(f"{path}: expected a table with a header, got {other_format}: export it as CSV or Parquet")
+    if len(line) == MAX_ROW:
+        raise LimitExceeded(f"{path}: expected lines of at most {MAX_ROW:,} characters, got a longer header")
+    while True:
+        splits = {each: split_row(line.rstrip("\n"), each, declared.quoting) for each in separator or SEPARATORS}
+        if "open" not in splits.values() or len(line) > 2**16:
+            break
+        continuation = file.readline(MAX_ROW)  # a column name contains a line break
+        if not continuation:
+            break
+        line += continuation
+        number += 1
+    headers = {each: cells for each, cells in splits.items() if isinstance(cells, list)}
+    if not headers:
+        raise TaskError(f"{path}, line {number}: expected a header, got an unmatched quotation mark")
+    best = max(headers, key=lambda each: len(headers[each]))
+    if len(headers[best]) == 1 and separator is None:
+        return headers[best], "\t", number  # so that a comma stays in its cell
+    row_names = [""] if declared.row_names else []
+    return row_names + headers[best], best, number
+
+
+def _name_other_format(line: str) -> str | None:
+    """Return what a file contains if its first line cannot be a header; otherwise None."""
+    if not line:
+        return "an empty file"
+    if "\0" in line:
+        return "binary data"
+    return "JSON" if re.match(r'\s*(\{\s*("|$)|\[\s*(\{|\[|$))', line) else None
+
+
+def open_delimited(path: Path, declared: FileFormat) -> RawTable:
+    """Open a text table; raises TaskError if it has no header."""
+    with open_text(path, declared.encoding) as file:
+        names, separator, _ = _read_header(path, file, declared)
+    skipped: list[Skipped] = []
+
+    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        skipped.clear()
+        with path.open("rb") as stored, open_text(path, declared.encoding, stored) as file:
+            rows = _RowSplitter(path, declared, separator, len(names), _read_header(path, file, declared)[2], skipped)
+            for text in _read_chunks(path, file):
+                yield rows.split(text, places)
+                advance(stored.tell() / max(path.stat().st_size, 1))
+            rows.finish()
+
+    return RawTable(names, read, separator, skipped)
+
+
+def _read_chunks(path: Path, file: IO[str]) -> Iterator[str]:
+    """Yield whole lines, each with its line break."""
+    total = 0
+    while text := file.read(_CHUNK_CHARACTERS):
+        rest = file.readline(MAX_ROW)
+        text += rest
+        if len(rest) == MAX_ROW:
+            raise LimitExceeded(f"{path}: expected lines of at most {MAX_ROW:,} characters, got a longer one")
+        total += len(text)
+        if total > MAX_TEXT:
+            raise LimitExceeded(f"{path}: expected at most {MAX_TEXT:,} characters: export fewer columns, or Parquet")
+        yield text if text.endswith("\n") else text.removesuffix("\x1a") + "\n"
+
+
+class _RowSplitter:
+    """Splits consecutive chunks of a file into columns."""
+
+    def __init__(
+        self, path: Path, declared: FileFormat, separator: str, width: int, line: int, skipped: list[Skipped]
+    ) -> None:
+        self._path, self._declared, self._separator, self._width = path, declared, separator, width
+        self._line, self._skipped = line, skipped
+        self._pending: list[str] = []  # the lines of a row whose quoted cell is not closed yet
+        self._pending_size = 0
+        self._blank_lines = 0
+
+    def split(self, text: str, places: Sequence[int]) -> list[RawColumn]:
+        if self._width > 1 and not self._pending and find_spec("pyarrow"):
+            from fedbucket.tables.formats.arrow import split_lines
+
+            if columns := split_lines(text, self._separator, self._declared.quoting, self._width, places):
+                self._line += text.count("\n")
+                return columns
+        rows = [[row[place] for place in places] for line in text.split("\n")[:-1] for row in self._parse_line(line)]
+        return [RawColumn([row[index] for row in rows]) for index in range(len(places))]
+
+    def finish(self) -> None:
+        if self._pending:
+            raise self._line_error(
+                self._line - len(self._pending) + 1, "a quoted cell is never closed: remove the stray quote"
+            )
+
+    def _parse_line(self, line: str) -> Iterator[list[str]]:
+        self._line += 1
+        if self._pending and _INSIDE_QUOTES.fullmatch(line):
+            self._continue_row(line)
+            return
+        if not self._pending and not line.strip(" "):
+            if self._width == 1:  # in a table of one column, a blank line is an empty cell unless it ends the file
+                self._blank_lines += 1
+            return
+        cells = split_row("\n".join([*self._pending, line]), self._separator, self._declared.quoting)
+        if cells == "open" and self._declared.multiline:
+            self._continue_row(line)
+            return
+        first_line = self._line - len(self._pending)
+        self._pending, self._pending_size = [], 0
+        if isinstance(cells, list) and not any(cells):
+            cells = [""] * self._width
+        if isinstance(cells, list) and len(cells) >= self._width and not "".join(cells[self._width :]).strip():
+            yield from [[""]] * self._blank_lines
+            self._blank_lines = 0
+            yield cells
+        elif self._declared.skip_malformed and first_line == self._line:
+            self._skipped.append(Skipped(first_line, len(cells) if isinstance(cells, list) else 0))
+        else:
+            raise self._line_error(first_line, self._describe_problem(cells))
+
+    def _continue_row(self, line: str) -> None:
+        self._pending.append(line)
+        self._pending_size += len(line) + 1
+        if self._pending_size > MAX_ROW:
+            self.finish()
+
+    def _describe_problem(self, cells: list[str] | str) -> str:
+        if cells == "open":
+            return (
+                "a quotation mark is opened and not closed in this line. Declare `multiline = true` if cells contain "
+                f"line breaks, or `quoting = false` if quotation marks are ordinary text; {_FIX_HINT}"
+            )
+        if isinstance(cells, str):
+            return (
+                f"text follows a closing quotation mark. Declare `quoting = false` if it is ordinary text; {_FIX_HINT}"
+            )
+        return (
+            f"expected {self._width} cells, as in the header, got {len(cells)}. Correct the line, or declare "
+            f"`title_lines`, `row_names` or `skip_malformed`; {_FIX_HINT}"
+        )
+
+    def _line_error(self, line: int, problem: str) -> TaskError:
+        return TaskError(f"{self._path}, line {line}: {problem}")

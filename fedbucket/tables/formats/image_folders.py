@@ -1,0 +1,62 @@
+"""A folder of images as a table: one row per file, with its path and the name of its top folder as the class."""
+
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from fedbucket.tables.formats.normalising import level_key
+from fedbucket.tables.formats.progress import Advance
+from fedbucket.tables.formats.raw import BLOCK_ROWS, RawColumn, RawTable
+
+IMAGE, CLASS = "image", "class"
+# Some cannot be decoded. They are rows nevertheless, so that `check` reports them.
+_SUFFIXES = (".jpg", ".jpeg", ".jfif", ".png", ".bmp", ".webp", ".tif", ".tiff", ".gif", ".heic", ".avif", ".dcm")
+MANIFESTS = ("manifest.csv", "manifest.parquet")
+
+
+def is_image_name(name: str) -> bool:
+    """Return whether a file's name is that of an image."""
+    return name.lower().endswith(_SUFFIXES)
+
+
+def find_images(folder: Path) -> Iterator[str]:
+    """Yield the relative path of each image below a folder. Hidden files and folders are left out."""
+    for parent, folders, files in os.walk(folder, followlinks=True):
+        here = Path(parent)
+        visited = {each.resolve() for each in (here, *here.parents)}  # a link to one of these would be a cycle
+        folders[:] = [
+            name
+            for name in folders
+            if not name.startswith((".", "__MACOSX")) and (here / name).resolve() not in visited
+        ]
+        names = (name for name in files if not name.startswith(".") and is_image_name(name))
+        yield from ((here / name).relative_to(folder).as_posix() for name in names)
+
+
+def has_images(folder: Path) -> bool:
+    """Return whether there is an image below a folder."""
+    return next(find_images(folder), None) is not None
+
+
+def find_manifest(folder: Path) -> Path | None:
+    """Return the table that lists the images of a folder, if it has one."""
+    return next((folder / name for name in MANIFESTS if (folder / name).is_file()), None)
+
+
+def without_classes(paths: Sequence[str], classes: Sequence[str]) -> list[str]:
+    """Return paths without a first folder that names a class, so that a relabelled image keeps its identity."""
+    class_keys = set(map(level_key, classes))
+    parts = (path.partition("/") for path in paths)
+    return [rest if level_key(first) in class_keys else first + slash + rest for first, slash, rest in parts]
+
+
+def open_image_folder(folder: Path) -> RawTable:
+    """Return the table of a folder's images, sorted by path. An image outside the class folders has no class."""
+
+    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        paths = sorted(find_images(folder))
+        columns = (paths, [path.partition("/")[0] if "/" in path else "" for path in paths])
+        for start in range(0, len(paths), BLOCK_ROWS):
+            yield [RawColumn(columns[place][start : start + BLOCK_ROWS]) for place in places]
+
+    return RawTable([IMAGE, CLASS], read)

@@ -1,0 +1,47 @@
+"""Read Parquet files of `[table] version = 1` by row groups, as text cells like those of a CSV file."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pyarrow as arrow
+from pyarrow import parquet
+
+from fedbucket.protocol.errors import TaskError
+
+
+def open_parquet(path: Path, wanted: Sequence[str] | None = None) -> tuple[list[str], Iterator[Sequence[str]]]:
+    """Return the names of the columns, and the rows.
+
+    Args:
+        wanted: the columns to read; the cells of all others are empty. None reads all.
+
+    Raises:
+        TaskError: the file is damaged, or a wanted column holds lists.
+    """
+    try:
+        file = parquet.ParquetFile(path)
+    except (arrow.ArrowException, OSError) as error:
+        raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
+    names = list(file.schema_arrow.names)
+    if duplicates := [name for name, count in Counter(names).items() if count > 1]:
+        raise TaskError(f"{path}: expected every name once, got {duplicates[0]!r} twice")
+    return names, _read_rows(path, file, names, None if wanted is None else list(wanted))
+
+
+def _read_rows(
+    path: Path, file: parquet.ParquetFile, names: Sequence[str], wanted: list[str] | None
+) -> Iterator[Sequence[str]]:
+    for group in range(file.num_row_groups):
+        table = file.read_row_group(group, columns=wanted)
+        cells = {name: _cast_to_text(path, name, table[name]) for name in table.column_names}
+        yield from zip(*(cells.get(name) or [""] * table.num_rows for name in names), strict=True)
+
+
+def _cast_to_text(path: Path, name: str, column: arrow.ChunkedArray) -> list[str]:
+    if arrow.types.is_dictionary(column.type):
+        column = column.cast(column.type.value_type)
+    try:
+        return ["" if cell is None else cell for cell in column.cast(arrow.string()).to_pylist()]
+    except arrow.ArrowException as error:
+        raise TaskError(f"{path}: expected numbers, strings or dates in {name!r}, got {column.type}") from error

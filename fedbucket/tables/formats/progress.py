@@ -1,0 +1,81 @@
+"""Progress of reading a large table. A command installs a callback, and the readers call it after each block."""
+
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from typing import TextIO
+
+from fedbucket.protocol.visible import visible
+
+Advance = Callable[[float], None]
+"""Takes the share that has been read, from 0 to 1."""
+Report = Callable[[Path, float], None]
+"""Takes a table and the share of it that has been read. A share of 1 ends each pass, also one that failed."""
+
+_LARGE = 2**22  # bytes on disk, from which progress is reported
+_PAUSE = 30  # seconds before each line in a log
+_CLEAR = "\r\x1b[K"
+_NAME = 30  # characters of a file name, so that the line fits a narrow terminal
+
+# Not an argument of the readers, because they may be called through a task's own data().
+_report: ContextVar[Report | None] = ContextVar("report", default=None)
+
+
+@contextmanager
+def track_reading(path: Path, size: int) -> Iterator[Advance]:
+    """Yield the function that a reader calls during one pass over a table of `size` bytes."""
+    if (report := _report.get()) is None or size < _LARGE:
+        yield lambda share: None
+        return
+    try:
+        report(path, 0.0)
+        yield lambda share: report(path, share)
+    finally:
+        report(path, 1.0)
+
+
+@contextmanager
+def report_reading(report: Report) -> Iterator[None]:
+    """Call `report` while this thread reads a large table."""
+    token = _report.set(report)
+    try:
+        yield
+    finally:
+        _report.reset(token)
+
+
+@contextmanager
+def show_reading(out: TextIO | None, clock: Callable[[], float] = time.monotonic) -> Iterator[None]:  # noqa: TID251 - only a default
+    """Show progress: a live line on a terminal, and an occasional line anywhere else.
+
+    The live line is erased after each pass, since a run's workers share it.
+    """
+    is_drawn, logged_at = False, clock()
+
+    def draw(path: Path, share: float) -> None:
+        nonlocal is_drawn
+        if share >= 1 and not is_drawn:
+            return
+        is_drawn = share < 1
+        line = _describe(path, share)[: shutil.get_terminal_size().columns - 1]
+        print(_CLEAR, line if is_drawn else "", sep="", end="", file=out, flush=True)
+
+    def log(path: Path, share: float) -> None:
+        nonlocal logged_at
+        if out is not None and 0 < share < 1 and (now := clock()) - logged_at >= _PAUSE:
+            logged_at = now
+            print(_describe(path, share), file=out, flush=True)
+
+    try:
+        with report_reading(draw if out is not None and out.isatty() else log):
+            yield
+    finally:
+        draw(Path(), 1.0)
+
+
+def _describe(path: Path, share: float) -> str:
+    name = " ".join(visible(path.name).split())[:_NAME]
+    return f"reading {name}  {int(100 * share)} %"

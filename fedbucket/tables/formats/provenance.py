@@ -1,0 +1,68 @@
+"""Which query made a table. `fedbucket extract` stores its SHA-256 in the footer of the Parquet file.
+
+The footer is searched without pyarrow, so that every installation finds the same digest. It is Thrift's compact
+encoding, in which a key-value pair is the key, a field header, the value's length and the value.
+"""
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.stores import ObjectInfo, Store
+
+QUERY_KEY = "fedbucket.query_sha256"
+
+_PAIR = re.compile(re.escape(QUERY_KEY.encode()) + rb"\x18\x40([0-9a-f]{64})")
+_MAGIC = b"PAR1"
+_TRAILER = 8  # bytes at the end of a file: the footer's length, and the magic number
+_MOST_CACHED = 100_000
+_digests: dict[tuple[str, str, str, int], str | None] = {}
+
+
+def read_file_digest(path: Path) -> str | None:
+    """Return the digest of the query that made a file; None unless it is an extract."""
+    with path.open("rb") as file:
+
+        def read(offset: int, length: int) -> bytes:
+            file.seek(offset)
+            return file.read(length)
+
+        return _find_digest(read, path.stat().st_size)
+
+
+def read_object_digest(store: Store, info: ObjectInfo) -> str | None:
+    """Return the digest of the query that made an object, whose footer is read once for each version."""
+
+    def read(offset: int, length: int) -> bytes:
+        buffer = bytearray(length)
+        store.read_into(info.key, offset, memoryview(buffer), info.version)
+        return bytes(buffer)
+
+    key = (store.url, info.key, info.version, info.size)
+    with suppress(KeyError):
+        return _digests[key]
+    if len(_digests) >= _MOST_CACHED:
+        _digests.clear()
+    digest = _digests[key] = _find_digest(read, info.size)
+    return digest
+
+
+def combine_digests(digests: set[str | None]) -> str | None:
+    """Return one digest for the files of a folder, which does not depend on how many each query has made."""
+    known = sorted(digest for digest in digests if digest is not None)
+    if len(known) < 2:
+        return next(iter(known), None)
+    return sha256(" ".join(known).encode())
+
+
+def _find_digest(read: Callable[[int, int], bytes], size: int) -> str | None:
+    if size < _TRAILER:
+        return None
+    trailer = read(size - _TRAILER, _TRAILER)
+    length = int.from_bytes(trailer[:4], "little")
+    if trailer[4:] != _MAGIC or length > size - _TRAILER:
+        return None
+    matches = _PAIR.findall(read(size - _TRAILER - length, length))
+    return matches[-1].decode() if matches else None  # the metadata follow the statistics, which quote cells

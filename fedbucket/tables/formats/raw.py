@@ -1,0 +1,138 @@
+"""A file's cells before they are parsed: the interface between the file formats and `parsing`."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import date, timedelta
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import FileFormat
+from fedbucket.tables.formats.limits import MAX_CELL
+from fedbucket.tables.formats.progress import Advance
+
+Indices = NDArray[np.intp]
+BLOCK_ROWS = 50_000
+
+
+class RawColumn:
+    """Consecutive cells of a column. A subclass may be faster, but must give each cell the same value.
+
+    Attributes:
+        is_category, level_order: what a typed file declares about the column. Only a proposal reads them.
+    """
+
+    is_category = False
+    level_order: Sequence[str] = ()
+
+    def __init__(self, cells: Any) -> None:
+        self._cells = cells
+
+    def __len__(self) -> int:
+        return len(self._cells)
+
+    def texts(self) -> Sequence[str]:
+        """Return the cells as written."""
+        cells: Sequence[str] = self._cells
+        return cells
+
+    def take(self, rows: Indices) -> "RawColumn":
+        """Return some of the cells."""
+        return RawColumn([self._cells[row] for row in rows.tolist()])
+
+    def distinct(self) -> tuple[list[str], Indices]:
+        """Return the distinct texts, and each cell's index among them. An oversized cell is empty."""
+        indices = {text: index for index, text in enumerate(dict.fromkeys(self._cells))}
+        cell_indices = np.fromiter(map(indices.__getitem__, self._cells), np.intp, len(self))
+        return [text if len(text) <= MAX_CELL else "" for text in indices], cell_indices
+
+    def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
+        """Return the numbers that can be converted at once, NaN elsewhere, and the rows that are left to parse."""
+        return np.full(len(self), np.nan), np.arange(len(self))
+
+    def has_empty(self) -> bool:
+        """Return whether a cell is empty."""
+        return "" in self._cells
+
+    def without_times(self) -> "RawColumn":
+        """Return cells with the same dates and, where that is cheap, fewer distinct texts."""
+        return self
+
+    def durations(self) -> NDArray[np.float64] | None:
+        """Return each typed duration in days, and NaN for any other cell; None if there is no duration."""
+        return None
+
+
+class TypedCells(RawColumn):
+    """Cells that a library has read as Python values."""
+
+    def __init__(self, values: Sequence[Any]) -> None:
+        super().__init__([typed_text(value) for value in values])
+        self._values = values
+
+    def durations(self) -> NDArray[np.float64] | None:
+        days = np.array([count_days(value) for value in self._values], np.float64)
+        return None if np.isnan(days).all() else days
+
+
+def count_days(value: Any) -> float:
+    """Return a duration of Python, pandas or NumPy in days; NaN for any other value."""
+    if isinstance(value, np.timedelta64):
+        return float(value / np.timedelta64(1, "D"))
+    return value / timedelta(days=1) if isinstance(value, timedelta) else np.nan
+
+
+class Skipped(NamedTuple):
+    """A malformed line that was left out: its number, and how many cells it has (0 if its quotes do not match)."""
+
+    line: int
+    cells: int
+
+
+@dataclass(frozen=True)
+class RawTable:
+    """An open file.
+
+    Attributes:
+        names: the header.
+        read: yields blocks of the columns at the given positions, and reports the share of the file it has read.
+        separator: of a text file.
+        skipped: the malformed lines that `read` has left out.
+    """
+
+    names: list[str]
+    read: Callable[[Sequence[int], Advance], Iterator[list[RawColumn]]]
+    separator: str = ""
+    skipped: list[Skipped] = field(default_factory=list)
+
+
+def require_library(path: Path, library: str, extra: str) -> None:
+    """Raise TaskError unless the library that reads a file is installed."""
+    if find_spec(library) is None:
+        raise TaskError(f"{path}: {library} is missing: pip install 'fedbucket[{extra}]'")
+
+
+def thousands_mark(declared: FileFormat, name: str, separator: str = "") -> str:
+    """Return the mark that groups digits in a column. Files with semicolons have none unless it is declared."""
+    opposite = {".": ",", ",": "."}
+    if decimal := declared.column(name).decimal:
+        return opposite[decimal]
+    if declared.thousands is not None:
+        return declared.thousands
+    if declared.decimal:
+        return opposite[declared.decimal]
+    return "" if separator == ";" else ","
+
+
+def typed_text(value: Any) -> str:
+    """Return a typed value as text that reads the same under every declaration."""
+    if value is None or value != value:
+        return ""
+    if isinstance(value, float):
+        text = repr(float(value)).removesuffix(".0")
+        return f"{text}0" if text[-4:-3] == "." and "e" not in text else text  # 1.234 could be read as 1234
+    return value.isoformat() if isinstance(value, date) else str(value)

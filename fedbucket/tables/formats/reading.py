@@ -1,0 +1,249 @@
+"""Read a file of `[table] version = 1` as blocks of text: CSV with a common separator and encoding, or Parquet.
+
+A cell's value depends only on the cell, the header and the agreed schema: under unit "example", a row must not change
+how other rows are read. So the separator is detected from the header alone, and each cell is decoded independently.
+"""
+
+import codecs
+import csv
+import os
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple, TextIO
+
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.visible import visible
+from fedbucket.tables.formats.progress import track_reading
+
+Cells = Iterable[str]
+Block = Mapping[str, Sequence[str]]
+"""Consecutive rows: the text of their cells, by column."""
+
+_ROWS = 50_000  # per block to score; only one block is in memory at a time
+_CACHED_ROWS = 1024  # per block to train on, so that its cells stay in the CPU cache while each column is parsed
+_SEPARATORS = ",;\t|"
+_BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
+_OTHER_FORMATS = {
+    b"PK\x03\x04": "an Excel file or a zip",
+    b"\xd0\xcf\x11\xe0": "an old Excel file",
+    b"\x1f\x8b": "compressed",
+}
+_NUMBER = re.compile(r"\s*[-+]?[\d.,]*\d[\d.,]*(?:[eE][-+]?\d+)?\s*")
+_DECIMAL_COMMA = re.compile(r"\s*[-+]?(\d+|\d{1,3}(\.\d{3})+),\d+\s*")
+_REPORTED_LINES = 10_000
+_MAX_LISTED_COLUMNS = 5  # in an error message
+
+
+class _OpenTable(NamedTuple):
+    names: list[str]
+    rows: Iterator[Cells]
+    has_decimal_commas: bool = False
+
+
+def _decode_as_western(error: UnicodeError) -> tuple[str, int]:
+    """Decode bytes that are not UTF-8 as Windows-1252, or as Latin-1 where Windows-1252 is undefined."""
+    assert isinstance(error, UnicodeDecodeError)
+    invalid = error.object[error.start : error.end]
+    return "".join(
+        byte.decode("cp1252", "ignore") or byte.decode("latin-1") for byte in _split_bytes(invalid)
+    ), error.end
+
+
+def _split_bytes(data: bytes) -> Iterator[bytes]:
+    return (data[place : place + 1] for place in range(len(data)))
+
+
+WESTERN = "fedbucket.western"
+codecs.register_error(WESTERN, _decode_as_western)
+
+
+def read_column_names(path: Path) -> list[str]:
+    """Return the names of a table's columns; raises TaskError if the file is not a table."""
+    return list(_open_table(path).names)
+
+
+def read_text_blocks(path: Path, wanted: Sequence[str] | None = None) -> Iterator[Block]:
+    """Yield a table's rows in blocks.
+
+    Args:
+        wanted: the columns to read, all of them if None.
+
+    Raises:
+        TaskError: the file is not a table, lacks a column, or has a row with more or fewer cells than the header.
+    """
+    return (block for block, _ in _read_blocks(path, _open_table(path, wanted), _CACHED_ROWS, wanted))
+
+
+def read_text_blocks_to_score(
+    path: Path, wanted: Sequence[str], kept: Sequence[str] = ()
+) -> Iterator[tuple[Block, Block]]:
+    """Yield every row of a table in blocks: the `wanted` columns, and the `kept` ones exactly as written.
+
+    Unlike in `read_text_blocks`, a row counts even if all its cells are empty, and a table may have a single
+    column. There, a blank line is an empty cell, except at the end of the file.
+
+    Raises:
+        TaskError: as in `read_text_blocks`.
+    """
+    return _read_blocks(
+        path, _open_table(path, list(dict.fromkeys([*wanted, *kept])), every_row=True), _ROWS, wanted, kept
+    )
+
+
+def _read_blocks(
+    path: Path, table: _OpenTable, size: int, wanted: Sequence[str] | None, kept: Sequence[str] = ()
+) -> Iterator[tuple[Block, Block]]:
+    names, rows, has_decimal_commas = table
+    places = {name: place for place, name in enumerate(names)}
+    wanted = names if wanted is None else wanted
+    if missing := [name for name in dict.fromkeys([*wanted, *kept]) if name not in places]:
+        raise TaskError(f"{path}: {describe_missing(missing, names)}")
+    while block := list(islice(rows, size)):
+        columns = list(zip(*block, strict=True))
+        read = {name: columns[places[name]] for name in wanted}
+        if has_decimal_commas:
+            read = {name: tuple(map(_replace_decimal_comma, cells)) for name, cells in read.items()}
+        yield read, {name: columns[places[name]] for name in kept}
+
+
+def unnamed(place: int) -> str:
+    """Return the default name of a column without one. `place` counts from 1."""
+    return f"column {place}"
+
+
+def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:
+    """Return the message for agreed columns that a header lacks."""
+
+    def list_names(columns: Sequence[str]) -> str:
+        more = f" and {len(columns) - _MAX_LISTED_COLUMNS} more" if len(columns) > _MAX_LISTED_COLUMNS else ""
+        return ", ".join(visible(repr(name)) for name in columns[:_MAX_LISTED_COLUMNS]) + more
+
+    return f"expected the agreed columns, and {list_names(missing)} missing; the file has {list_names(names)}"
+
+
+def _open_table(path: Path, wanted: Sequence[str] | None = None, every_row: bool = False) -> _OpenTable:
+    """Open a table. Cells outside the `wanted` columns may be left empty."""
+    try:
+        with path.open("rb") as file:
+            head = file.read(4096)
+    except OSError as error:
+        raise TaskError(f"{path}: expected a CSV or Parquet file: {error.strerror or error}") from error
+    if head.startswith(b"PAR1"):
+        from fedbucket.tables.formats.parquet import open_parquet  # imported lazily, because pyarrow is optional
+
+        return _OpenTable(*open_parquet(path, wanted))
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), "utf-8")
+    other = next((name for mark, name in _OTHER_FORMATS.items() if head.startswith(mark)), None)
+    if head.lstrip().startswith((b"{", b"[")):
+        other = "JSON"
+    if other or (b"\0" in head and encoding != "utf-16"):
+        raise TaskError(f"{path}: expected a CSV or Parquet file, got {other or 'binary data'}: save it as CSV")
+    return _open_text(path, encoding, every_row)
+
+
+def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
+    headers = {separator: _read_header(path, encoding, separator) for separator in _SEPARATORS}
+    separator = max(_SEPARATORS, key=lambda each: len(headers[each]))
+    names = [name.strip() or unnamed(place) for place, name in enumerate(headers[separator], start=1)]
+    if len(names) < (1 if every_row else 2):
+        raise TaskError(
+            f"{path}: expected a table: names in the first line, with one of , ; | or a tab between them, got "
+            + (visible(repr(names[0][:80])) if names else "an empty file")
+        )
+    if all(_NUMBER.fullmatch(name) for name in names):
+        raise TaskError(f"{path}: expected the names of the columns in the first line, got numbers: add such a line")
+    if duplicates := [name for name, count in Counter(names).items() if count > 1]:
+        raise TaskError(f"{path}: expected every name once in the first line, got {visible(repr(duplicates[0]))} twice")
+    if len(names) == 1:
+        separator = "\t"  # so that a comma stays in its cell
+    rows = _read_records(path, encoding, separator, every_row, path.stat().st_size)
+    next(rows)
+    if every_row:
+        rows = _with_empty_rows(rows, len(names))
+    return _OpenTable(names, (_trim_row(path, line, cells, len(names)) for line, cells in rows), separator == ";")
+
+
+def _with_empty_rows(rows: Iterator[tuple[int, list[str]]], width: int) -> Iterator[tuple[int, list[str]]]:
+    """Yield the rows, with empty ones at full width. A blank line is a row only in a table of one column."""
+    blank_lines = 0
+    for line, cells in rows:
+        if not cells:
+            if width == 1:
+                blank_lines += 1
+            continue
+        yield from ((blank, [""]) for blank in range(line - blank_lines, line))
+        blank_lines = 0
+        yield line, cells if any(cells) else [""] * width
+
+
+def _replace_decimal_comma(cell: str) -> str:
+    """Return 1.234,5 as 1234.5. Semicolon-separated files use the comma as their decimal mark."""
+    if "," not in cell or not _DECIMAL_COMMA.fullmatch(cell):
+        return cell
+    return cell.replace(".", "").replace(",", ".")
+
+
+def _read_header(path: Path, encoding: str, separator: str) -> list[str]:
+    with suppress(TaskError):  # with the wrong separator, quoted names do not parse
+        for _, cells in _read_records(path, encoding, separator):
+            return cells
+    return []
+
+
+def _read_records(
+    path: Path, encoding: str, separator: str, every_row: bool = False, size: int = 0
+) -> Iterator[tuple[int, list[str]]]:
+    """Yield each non-empty row with its line number. With `every_row`, also yield the empty rows after the header.
+
+    A row is one line, because a cell that continued on the next line could swallow any number of other rows.
+
+    Args:
+        size: the file's size in bytes, for reporting progress; 0 reports none.
+    """
+    with path.open(encoding=encoding, errors=WESTERN, newline="") as file, track_reading(path, size) as advance:
+        rows, line = csv.reader(_without_nul(file), delimiter=separator, strict=True), 0
+        keeps_empty = False
+        while True:
+            line += 1
+            if size and line % _REPORTED_LINES == 0:
+                advance(os.lseek(file.fileno(), 0, os.SEEK_CUR) / size)
+            try:
+                cells = next(rows, None)
+            except (csv.Error, UnicodeError) as error:
+                if rows.line_num > line or "end of data" in str(error):
+                    raise _unclosed_quote_error(path, line) from error
+                raise TaskError(f"{path}, line {line}: expected a row of a CSV file: {error}") from error
+            if cells is None:
+                return
+            if rows.line_num > line:
+                raise _unclosed_quote_error(path, line)
+            is_separator_hint = line == 1 and re.fullmatch("sep=.?", cells[0] if cells else "")  # as Excel reads it
+            if (keeps_empty or any(cells)) and not is_separator_hint:
+                keeps_empty = every_row
+                yield line, cells
+
+
+def _unclosed_quote_error(path: Path, line: int) -> TaskError:
+    return TaskError(
+        f"{path}, line {line}: a quotation mark is opened and not closed in this line; expected a row on one line: "
+        "take line breaks out of cells, or save the table as Parquet"
+    )
+
+
+def _without_nul(file: TextIO) -> Iterator[str]:
+    return (line.replace("\0", "") for line in file)
+
+
+def _trim_row(path: Path, line: int, cells: list[str], width: int) -> list[str]:
+    """Return the cells of a row, without empty ones beyond the last name; raises TaskError for too few or too many."""
+    if len(cells) == width:
+        return cells
+    if len(cells) < width or any(cells[width:]):
+        raise TaskError(
+            f"{path}, line {line}: expected {width} cells, as many as names in the first line, got {len(cells)}"
+        )
+    return cells[:width]

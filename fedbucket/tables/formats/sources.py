@@ -1,0 +1,245 @@
+"""A site's table of `[table] version = 2`: one file of any supported format, or a folder of shards or images."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, Protocol, Self
+from urllib.parse import unquote
+
+from fedbucket.protocol.errors import LimitExceeded, TaskError
+from fedbucket.protocol.settings import FileFormat
+from fedbucket.tables.formats import workbooks
+from fedbucket.tables.formats.delimited import open_delimited
+from fedbucket.tables.formats.image_folders import find_manifest, has_images, open_image_folder
+from fedbucket.tables.formats.limits import MAX_COLUMNS
+from fedbucket.tables.formats.normalising import name_key, tidy_text
+from fedbucket.tables.formats.progress import Advance, track_reading
+from fedbucket.tables.formats.raw import RawColumn, RawTable, Skipped, require_library
+from fedbucket.tables.formats.reading import describe_missing, unnamed
+from fedbucket.tables.formats.stale_parts import refuse_stale_parts
+
+_NOT_TABLES = {".crc", ".json", ".md", ".pdf", ".log", ".toml", ".yaml", ".yml"}
+_HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
+
+
+class RemoteImages(Protocol):
+    """Images that are not on the local disk, by their paths in a table."""
+
+    def stamp(self, path: str) -> bytes | None:
+        """Return 32 bytes that change with the image, without reading it; None if there is no such image."""
+
+    def read(self, path: str) -> bytes:
+        """Download an image; raises UnreadableInput."""
+
+    def digest(self, path: str) -> bytes:
+        """Return the SHA-256 of its content, which is downloaded at most once; empty if it cannot be read."""
+
+
+class Source(str):
+    """A local path, as a task's `data()` receives it, that carries the site's declaration."""
+
+    declared = FileFormat()
+    images: RemoteImages | None = None  # where the images are, if the folder has only their names
+    scratch: Path | None = None  # the site's setting
+
+    @classmethod
+    def of(cls, path: str | Path, declared: FileFormat | None) -> Self:
+        """Return `path` with a declaration."""
+        source = cls(path)
+        source.declared = declared or FileFormat()
+        source.images = remote_images_of(path)
+        source.scratch = scratch_of(path)
+        return source
+
+
+def remote_images_of(source: str | Path) -> RemoteImages | None:
+    """Return the images that a path carries; None if they are files beside it."""
+    return source.images if isinstance(source, Source) else None
+
+
+def scratch_of(source: str | Path) -> Path | None:
+    """Return the scratch folder that a path carries; None selects the default."""
+    return source.scratch if isinstance(source, Source) else None
+
+
+def declaration_of(source: str | Path) -> FileFormat:
+    """Return the declaration that a path carries, or the defaults."""
+    return source.declared if isinstance(source, Source) else FileFormat()
+
+
+class RawBlock(NamedTuple):
+    """Consecutive rows: the columns by requested name, and the separator of their file."""
+
+    columns: dict[str, RawColumn]
+    separator: str
+
+
+def list_shards(path: Path) -> list[Path]:
+    """Return the file itself, or the table files below a folder. Hidden files, markers and manifests are left out.
+
+    A folder of images is one table: its manifest if it has one, and otherwise the folder itself.
+    """
+    if not path.is_dir():
+        return [path]
+    if has_images(path):
+        return [find_manifest(path) or path]
+    shards = [
+        file
+        for file in sorted(path.rglob("*"))
+        if not any(part.startswith((".", "_", "~$")) and "=" not in part for part in file.relative_to(path).parts)
+        and file.suffix.lower() not in _NOT_TABLES
+        and file.is_file()
+        and file.stat().st_size
+    ]
+    refuse_stale_parts(path, shards)
+    if not shards:
+        raise TaskError(f"{path}: expected table files in this folder, got none")
+    return shards
+
+
+def fingerprint(path: Path) -> tuple[object, ...]:
+    """Return a value that changes when a file, or any file of a folder, changes."""
+    files = sorted(path.rglob("*")) if path.is_dir() else [path]
+    return tuple((file, file.stat().st_mtime_ns, file.stat().st_size) for file in files if file.is_file())
+
+
+def detect_kind(path: Path) -> str:
+    """Return "parquet", "workbook", "statistical", "images" or "text"; raises TaskError if it cannot be read."""
+    if path.is_dir():
+        return "images"
+    try:
+        with path.open("rb") as file:
+            head = file.read(16)
+    except OSError as error:
+        raise TaskError(f"{path}: expected a table file: {error.strerror or error}") from error
+    if head.startswith(b"SQLite format 3"):
+        raise TaskError(f"{path}: expected a table file, got a database: export the table as Parquet or CSV")
+    if head.startswith(b"PAR1\x15") or (head.startswith(b"PAR1") and path.suffix.lower() != ".csv"):
+        return "parquet"
+    if path.suffix.lower() in workbooks.STATISTICAL:
+        return "statistical"
+    return "workbook" if workbooks.is_workbook(path, head) else "text"
+
+
+def open_file(path: Path, declared: FileFormat) -> RawTable:
+    """Open one file; raises TaskError, also if its format needs a library that is not installed."""
+    kind = detect_kind(path)
+    if kind == "images":
+        return open_image_folder(path)
+    if kind == "parquet":
+        require_library(path, "pyarrow", "parquet")
+        from fedbucket.tables.formats.arrow import open_parquet
+
+        table = open_parquet(path)
+    else:
+        openers = {"workbook": workbooks.open_workbook, "statistical": workbooks.open_statistical}
+        table = openers.get(kind, open_delimited)(path, declared)
+    require_readable_width(path, len(table.names))
+    return replace(table, names=tidy_names(table.names))
+
+
+def require_readable_width(source: str | Path, columns: int) -> None:
+    """Raise LimitExceeded for a file or a data frame with more columns than can be read."""
+    if columns > MAX_COLUMNS:
+        raise LimitExceeded(f"{source}: expected at most {MAX_COLUMNS:,} columns, got {columns:,}: export fewer")
+
+
+def tidy_names(labels: Iterable[object]) -> list[str]:
+    """Return the names by which a study knows the columns of a file or a data frame."""
+    return [tidy_text(str(label)) or unnamed(place) for place, label in enumerate(labels, start=1)]
+
+
+def _partitions(folder: Path, shard: Path) -> dict[str, str]:
+    pairs = (part.partition("=") for part in shard.relative_to(folder).parts[:-1])
+    return {unquote(name): "" if value == _HIVE_NULL else unquote(value) for name, sign, value in pairs if sign}
+
+
+def read_names(source: str | Path) -> list[str]:
+    """Return the column names of a table, with those of its Hive partitions."""
+    path = Path(source)
+    shard = list_shards(path)[0]
+    names = open_file(shard, declaration_of(source)).names
+    return names + [name for name in _partitions(path, shard) if name not in names]
+
+
+def require_header(source: str | Path, wanted: Sequence[str]) -> None:
+    """Raise TaskError unless every shard has each wanted column once, as `read_raw` requires."""
+    path, declared = Path(source), declaration_of(source)
+    for shard in list_shards(path):
+        names = open_file(shard, declared).names
+        partitions = [name for name in _partitions(path, shard) if name not in names]
+        _require_columns(shard, [*names, *partitions], wanted, declared)
+
+
+def locate_columns(names: Sequence[str], wanted: Sequence[str], declared: FileFormat) -> dict[str, list[int]]:
+    """Return the positions in a header of each wanted column. An exact match takes precedence over a folded one."""
+    exact: dict[str, list[int]] = {}
+    folded: dict[str, list[int]] = {}
+    for place, name in enumerate(names):
+        exact.setdefault(name, []).append(place)
+        folded.setdefault(name_key(name), []).append(place)
+    local_names = {name: tidy_text(declared.column(name).name or name) for name in wanted}
+    taken = set(local_names.values())
+    return {
+        name: exact.get(text) or [place for place in folded.get(name_key(text), []) if names[place] not in taken]
+        for name, text in local_names.items()
+    }
+
+
+def read_raw(source: str | Path, wanted: Sequence[str], skipped: list[Skipped] | None = None) -> Iterator[RawBlock]:
+    """Yield the wanted columns of all shards, in blocks of rows.
+
+    Args:
+        skipped: receives the malformed lines that were left out.
+
+    Raises:
+        TaskError: a file is malformed, lacks a wanted column, or has it twice.
+    """
+    path = Path(source)
+    sizes = {shard: shard.stat().st_size if shard.is_file() else 0 for shard in list_shards(path)}
+    total, done = sum(sizes.values()), 0
+    with track_reading(path, total) as advance:
+        for shard, size in sizes.items():
+            advance_shard = partial(_advance_part, advance, done, size, total)
+            yield from _read_shard(path, shard, wanted, declaration_of(source), skipped, advance_shard)
+            done += size
+
+
+def _advance_part(advance: Advance, start: int, size: int, total: int, share: float) -> None:
+    advance((start + share * size) / max(total, 1))
+
+
+def _read_shard(
+    path: Path,
+    shard: Path,
+    wanted: Sequence[str],
+    declared: FileFormat,
+    skipped: list[Skipped] | None,
+    advance: Advance,
+) -> Iterator[RawBlock]:
+    table = open_file(shard, declared)
+    partitions = {name: value for name, value in _partitions(path, shard).items() if name not in table.names}
+    places = _require_columns(shard, [*table.names, *partitions], wanted, declared)
+    stored = {name: place for name, place in places.items() if place < len(table.names)}
+    constants = {
+        name: list(partitions.values())[place - len(table.names)]
+        for name, place in places.items()
+        if name not in stored
+    }
+    for block in table.read(list(stored.values()) or [0], advance):
+        if rows := len(block[0]):
+            columns = dict(zip(stored, block, strict=False))
+            columns |= {name: RawColumn([value] * rows) for name, value in constants.items()}
+            yield RawBlock(columns, table.separator)
+    if skipped is not None:
+        skipped += table.skipped
+
+
+def _require_columns(path: Path, names: list[str], wanted: Sequence[str], declared: FileFormat) -> dict[str, int]:
+    positions = locate_columns(names, wanted, declared)
+    if missing := [name for name, places in positions.items() if not places]:
+        raise TaskError(f"{path}: {describe_missing(missing, names)}")
+    if duplicates := [name for name, places in positions.items() if len(places) > 1]:
+        raise TaskError(f"{path}: expected the column {duplicates[0]!r} once in the header, got it twice: rename one")
+    return {name: place for name, (place,) in positions.items()}

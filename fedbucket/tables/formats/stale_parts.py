@@ -1,0 +1,69 @@
+"""Refuse folders whose files are not the table: they hold deleted rows, rows twice, or only some of the rows."""
+
+import json
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from fedbucket.protocol.errors import TaskError
+
+LOG_FOLDERS = ("_delta_log", ".hoodie")
+"""At the root of a Delta and of a Hudi table."""
+VERSIONED = ".part-of-a-versioned-table"
+"""Marks the local copy of a bucket's prefix whose table has its log elsewhere."""
+_JOB = re.compile(r"-tid-(-?\d+)-")  # in the name of each part that Databricks writes
+_EXPORT_AGAIN = "export the table again into an empty folder"
+
+
+def refuse_stale_parts(folder: Path, shards: Sequence[Path]) -> None:
+    """Raise TaskError unless the shards below a folder are exactly the committed parts of a plain export."""
+    by_folder: dict[Path, set[str]] = {}
+    for shard in shards:
+        by_folder.setdefault(shard.parent.resolve(), set()).add(shard.name)
+    around = {each for own in (folder.resolve(), *by_folder) for each in (own, *own.parents)}
+    if any(map(_is_versioned, around)) or _has_iceberg_metadata(folder):
+        raise TaskError(
+            f"{folder}: a Delta, Iceberg or Hudi table keeps deleted rows in its files: export it as Parquet, into a "
+            "folder outside that table"
+        )
+    if any(file.is_file() for file in folder.glob("**/_temporary/**/*")):
+        raise TaskError(f"{folder}: parts are still in _temporary: wait for the job to finish, or {_EXPORT_AGAIN}")
+    for own, names in by_folder.items():
+        stale = sorted(_list_uncommitted(own, names) | (names & _list_removed(own)))
+        if stale:
+            raise TaskError(
+                f"{folder}: {stale[0]!r} is from a Databricks job that was not committed or was overwritten, so rows "
+                f"could count twice: {_EXPORT_AGAIN}"
+            )
+
+
+def _is_versioned(folder: Path) -> bool:
+    markers = (*LOG_FOLDERS, VERSIONED, ".hoodie_partition_metadata")
+    is_iceberg = folder.name == "data" and _has_iceberg_metadata(folder.parent)
+    return is_iceberg or any((folder / name).exists() for name in markers)
+
+
+def _has_iceberg_metadata(folder: Path) -> bool:
+    return any((folder / "metadata").glob("*.metadata.json"))
+
+
+def _list_uncommitted(folder: Path, names: set[str]) -> set[str]:
+    started = {marker.name.removeprefix("_started_") for marker in folder.glob("_started_*")}
+    failed = {job for job in started if not (folder / f"_committed_{job}").exists()}
+    return {name for name in names if failed.intersection(_JOB.findall(name))}
+
+
+def _list_removed(folder: Path) -> set[str]:
+    """Return the parts that a commit has replaced, and those of its job's failed attempts, which it does not list."""
+    removed: set[str] = set()
+    for marker in folder.glob("_committed_*"):
+        try:
+            commit = json.loads(marker.read_bytes() or b"{}")
+            added = set(commit.get("added", ()))
+            removed.update(commit.get("removed", ()))
+        except (ValueError, TypeError, AttributeError) as error:
+            raise TaskError(f"{marker}: expected a Databricks commit in JSON: {_EXPORT_AGAIN}") from error
+        if added:
+            job = marker.name.removeprefix("_committed_")
+            removed |= {part.name for part in folder.iterdir() if job in _JOB.findall(part.name)} - added
+    return removed

@@ -1,0 +1,99 @@
+"""Excel and OpenDocument workbooks, and the files of SPSS, Stata and SAS. Their libraries are optional."""
+
+import zipfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from fedbucket.protocol.errors import LimitExceeded, TaskError
+from fedbucket.protocol.settings import FileFormat
+from fedbucket.tables.formats.limits import MAX_WORKBOOK
+from fedbucket.tables.formats.progress import Advance
+from fedbucket.tables.formats.raw import BLOCK_ROWS, RawColumn, RawTable, TypedCells, require_library, typed_text
+
+STATISTICAL = {".sav": "sav", ".zsav": "sav", ".dta": "dta", ".sas7bdat": "sas7bdat", ".xpt": "xport"}
+
+
+def is_workbook(path: Path, head: bytes) -> bool:
+    """Return whether a file that starts with `head` is a workbook."""
+    if not head.startswith(b"PK\x03\x04") or not zipfile.is_zipfile(path):
+        return head.startswith(b"\xd0\xcf\x11\xe0")
+    with zipfile.ZipFile(path) as archive:
+        return not {"[Content_Types].xml", "content.xml"}.isdisjoint(archive.namelist())
+
+
+@contextmanager
+def _open_book(path: Path) -> Iterator[Any]:
+    require_library(path, "python_calamine", "excel")
+    import python_calamine
+
+    if zipfile.is_zipfile(path):
+        with zipfile.ZipFile(path) as archive:
+            if sum(member.file_size for member in archive.infolist()) > MAX_WORKBOOK:
+                raise LimitExceeded(f"{path}: expected at most {MAX_WORKBOOK:,} bytes unpacked: export it as CSV")
+    try:
+        with path.open("rb") as file, python_calamine.CalamineWorkbook.from_filelike(file) as book:
+            yield book
+    except python_calamine.CalamineError as error:
+        raise TaskError(f"{path}: expected an intact workbook without a password: {error}") from error
+
+
+def list_sheets(path: Path) -> list[str]:
+    """Return the names of a workbook's sheets."""
+    with _open_book(path) as book:
+        return list(book.sheet_names)
+
+
+def read_sheet(path: Path, sheet: str | None) -> list[list[Any]]:
+    """Return the rows of a sheet, by default the first; raises TaskError."""
+    with _open_book(path) as book:
+        if sheet is not None and sheet not in book.sheet_names:
+            raise TaskError(f"{path}: expected a sheet {sheet!r} (file.sheet), got {book.sheet_names!r}")
+        return list(book.get_sheet_by_name(sheet or book.sheet_names[0]).to_python(skip_empty_area=False))
+
+
+def open_workbook(path: Path, declared: FileFormat) -> RawTable:
+    """Open the declared sheet of a workbook; raises TaskError."""
+    rows = read_sheet(path, declared.sheet)[declared.title_lines :]
+    header = next((index for index, row in enumerate(rows) if any(cell != "" for cell in row)), None)
+    if header is None:
+        raise TaskError(f"{path}: expected a table, got an empty sheet: declare `sheet` in [file] of client.toml")
+
+    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        for start in range(header + 1, len(rows), BLOCK_ROWS):
+            advance(start / len(rows))
+            block = rows[start : start + BLOCK_ROWS]
+            yield [TypedCells([row[place] for row in block]) for place in places]
+
+    return RawTable(list(map(typed_text, rows[header])), read)
+
+
+def open_statistical(path: Path, declared: FileFormat) -> RawTable:
+    """Open an SPSS, Stata or SAS file; raises TaskError. User-defined missing values are missing."""
+    require_library(path, "pyreadstat", "stats-files")
+    import pyreadstat
+
+    def load(**options: Any) -> Any:
+        try:
+            reader = getattr(pyreadstat, f"read_{STATISTICAL[path.suffix.lower()]}")
+            return reader(str(path), output_format="dict", encoding=declared.encoding, **options)
+        except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, UnicodeError, OverflowError) as error:
+            raise TaskError(f"{path}: expected an intact {path.suffix} file: {error}") from error
+
+    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        wanted = [names[place] for place in places]
+        values, metadata = load(usecols=list(dict.fromkeys(wanted)))
+        labels = metadata.variable_value_labels if declared.value_labels else {}
+        for start in range(0, len(values[wanted[0]]), BLOCK_ROWS):
+            advance(start / len(values[wanted[0]]))
+            yield [_label_cells(values[name][start : start + BLOCK_ROWS], labels.get(name, {})) for name in wanted]
+
+    names = list(load(metadataonly=True)[1].column_names)
+    return RawTable(names, read)
+
+
+def _label_cells(values: Sequence[Any], labels: dict[Any, str]) -> RawColumn:
+    cells = RawColumn([typed_text(labels.get(value, value)) for value in values])
+    cells.level_order = [labels[code] for code in sorted(code for code in labels if not isinstance(code, str))]
+    return cells

@@ -1,0 +1,138 @@
+"""A table file as one array per agreed column."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
+from fedbucket.tables.formats.raw import RawColumn, Skipped
+from fedbucket.tables.formats.reading import Block
+from fedbucket.tables.rows.encoding import Floats, Splitter, parse_column, select_rows
+from fedbucket.tables.rows.holdout import text_code
+from fedbucket.tables.rows.left_out import LeftOut, LeftOutCounter
+from fedbucket.tables.rows.parsing import ParsedCells, parse_identifiers, read_blocks
+
+Parsed = Mapping[str, NDArray[Any]]
+"""By column name, an array of shape (n,). Numbers and dates (as ordinal days) are float64, with NaN where a cell has no
+value. A category is the index of its level, or the number of levels for any other text."""
+
+_CHUNK_ROWS = 16_384  # keeps intermediate arrays small, and the rounding error of a sum over them
+
+
+@dataclass(frozen=True)
+class Columns:
+    """Rows that have a target.
+
+    Attributes:
+        values: the parsed cells.
+        weights: shape (n,). The weights of the rows of one protected unit add up to at most 1.
+        persons: shape (n,), the index of each row's person; None unless the model needs it.
+        own_persons: shape (n,), a code of each row's person by the site's own declaration, and 0 for a row that names
+            nobody. Only `min_rows` reads it, so it changes no sum.
+    """
+
+    values: Parsed
+    weights: Floats
+    persons: NDArray[np.int64] | None = None
+    own_persons: NDArray[np.int64] | None = None
+
+    def __len__(self) -> int:
+        return len(self.weights)
+
+    def take(self, rows: slice | NDArray[Any]) -> "Columns":
+        """Return the rows that a slice, mask or index array selects."""
+        persons = None if self.persons is None else self.persons[rows]
+        own_persons = None if self.own_persons is None else self.own_persons[rows]
+        return Columns(
+            {name: column[rows] for name, column in self.values.items()}, self.weights[rows], persons, own_persons
+        )
+
+    def chunks(self, size: int = _CHUNK_ROWS) -> Iterator["Columns"]:
+        """Yield the rows in consecutive parts of at most `size`."""
+        return (self.take(slice(start, start + size)) for start in range(0, len(self), size))
+
+
+@dataclass(frozen=True)
+class Split:
+    """A client's rows, divided into two disjoint sets. Iterating yields these two."""
+
+    training: Columns
+    held_out: Columns
+    left_out: LeftOut = field(default_factory=LeftOut)
+    parsed_rows: int = 0  # of the file, whether used or not
+    skipped_lines: int = 0
+
+    def __iter__(self) -> Iterator[Columns]:
+        return iter((self.training, self.held_out))
+
+
+def parse_block(columns: Mapping[str, Numeric | Category | Date], block: Block) -> dict[str, NDArray[Any]]:
+    """Return the parsed cells of `columns` in a block of text."""
+    return {name: parse_column(column, block[name]) for name, column in columns.items()}
+
+
+def read_split(
+    path: str | Path,
+    table: Table,
+    per_person: bool = False,
+    *,
+    with_persons: bool = False,
+    holdout_key: bytes = b"",
+    own_person: str | None = None,
+) -> Split:
+    """Return the training and held-out rows of a file. Rows without a target are left out.
+
+    Args:
+        path: a file or a folder of shards. A `Source` carries the site's declaration.
+        per_person: give each of a person's k rows the weight 1/k, so that a person contributes as much as one row.
+        with_persons: keep the person of each row, if the table names one, also for a model that does not need it.
+        holdout_key: as in `Splitter`.
+        own_person: the site's own person column, for `Columns.own_persons`.
+
+    Raises:
+        TaskError: the file is not a table, or lacks an agreed column.
+    """
+    splitter, counter, skipped = Splitter(table, path, holdout_key), LeftOutCounter(table, per_person), list[Skipped]()
+    wanted = list(dict.fromkeys([*table.read_columns, *filter(None, [own_person])]))
+    codes = [np.empty(0, np.int64)]
+    for block in read_blocks(path, table, wanted, skipped):
+        if own_person is not None:
+            codes.append(code_persons(block[own_person])[select_rows(table, block)])
+        splitter.add(block)
+        counter.add(block)
+    is_held_out = splitter.held_out()
+    weights = person_weights(splitter.persons()) if per_person else np.ones(len(is_held_out))
+    keeps_persons = table.needs_persons or (with_persons and table.person is not None)
+    rows = Columns(
+        splitter.parsed(),
+        weights,
+        splitter.persons() if keeps_persons else None,
+        np.concatenate(codes) if own_person else None,
+    )
+    return Split(
+        rows.take(~is_held_out), rows.take(is_held_out), counter.count(len(skipped)), counter.rows, len(skipped)
+    )
+
+
+def code_persons(cells: Sequence[str]) -> NDArray[np.int64]:
+    """Return `Columns.own_persons` for the cells of a person column."""
+    identifiers = parse_identifiers(cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells))
+    codes = np.array([text_code(key) if key else 0 for key in identifiers.keys], np.int64)[identifiers.key_indices]
+    return np.where(cells.missing, 0, codes) if isinstance(cells, ParsedCells) else codes
+
+
+def person_weights(persons: NDArray[np.int64]) -> Floats:
+    """Return each row's weight, given the index of its person. The weights of one person add up to 1."""
+    return 1 / np.bincount(persons)[persons]
+
+
+def join_columns(parts: list[Columns]) -> Columns:
+    """Return the rows of all `parts`, of which there is at least one."""
+    joined = {name: np.concatenate([part.values[name] for part in parts]) for name in parts[0].values}
+    own = [part.own_persons for part in parts if part.own_persons is not None]
+    own_persons = np.concatenate(own) if len(own) == len(parts) else None
+    return Columns(joined, np.concatenate([part.weights for part in parts]), own_persons=own_persons)

@@ -1,0 +1,366 @@
+"""Encode a table's text as numbers, using only the agreed `[table]` section, so that no row affects another.
+
+A number or date is mapped linearly from its agreed range to [−1, 1]. A category is one-hot encoded. All inputs are then
+divided by √columns, so that no row has a norm above 1. Thus `clip_norm = 1` clips few gradients on any table, and one
+learning rate suits all tables.
+
+Users' copies of the built-in table task import `read_rows`, `width` and `ends`, so these names must stay.
+"""
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, NamedTuple
+from zlib import crc32
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.protocol.errors import LimitExceeded
+from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
+from fedbucket.tables.formats.cells import day, number, word
+from fedbucket.tables.formats.contents import digest_contents
+from fedbucket.tables.formats.image_folders import without_classes
+from fedbucket.tables.formats.limits import MAX_CONTENT, MAX_VALUES
+from fedbucket.tables.formats.raw import RawColumn
+from fedbucket.tables.formats.reading import Block
+from fedbucket.tables.formats.sources import Source, declaration_of, fingerprint
+from fedbucket.tables.rows.holdout import (
+    HELD_OUT,
+    Words,
+    encode_rows,
+    held_out_by_key,
+    held_out_inputs,
+    held_out_persons,
+    held_out_rows,
+    text_code,
+)
+from fedbucket.tables.rows.inclusion import meets_criteria
+from fedbucket.tables.rows.parsing import ParsedCells, read_blocks
+
+_CACHED_FILES = 4  # encoded files that a process caches; a client needs only one
+# Lines that are empty or hold a number as `repr` writes it: at most 15 digits, no spare zero, and not below 0.0001.
+_SHORTEST_FORMS = re.compile(r"(?:-?+(?:[1-9][0-9]{0,7}+|0(?!\.0000))(?:\.[0-9]{1,7}+(?<!0)\n|\n)|\n)*")
+
+Floats = NDArray[np.float64]
+
+
+class Rows(NamedTuple):
+    """The rows that have a target.
+
+    Attributes:
+        inputs: shape (n, width), float32.
+        targets: shape (n,). Class indices as int64 or, for a regression, float32 scaled from its range to [−1, 1].
+        held_out: shape (n,), whether each row is held out from training.
+    """
+
+    inputs: NDArray[np.float32]
+    targets: NDArray[np.int64] | NDArray[np.float32]
+    held_out: NDArray[np.bool_]
+
+
+def width(table: Table) -> int:
+    """Return the number of encoded inputs per row."""
+    return sum(_count_column_inputs(column) for column in table.features.values())
+
+
+def read_rows(path: str | Path, table: Table) -> Rows:
+    """Return the encoded rows of a file; raises TaskError if it is not a table, or lacks an agreed column.
+
+    The result is cached until the file changes, so that a process reads it once for all rounds.
+
+    Args:
+        path: the `source` that a task's `data()` receives, which carries the site's `[file]` declaration.
+
+    Example:
+        rows = read_rows(source, TABLE)
+        training_inputs = rows.inputs[~rows.held_out]
+    """
+    return _read_rows(str(Path(path)), fingerprint(Path(path)), table.to_bytes(), declaration_of(path).to_bytes())
+
+
+@lru_cache(_CACHED_FILES)
+def _read_rows(path: str, cache_key: object, table_json: bytes, format_json: bytes) -> Rows:
+    table = Table.from_bytes(table_json, "[table]")
+    source = Source.of(path, FileFormat.from_bytes(format_json, "[file]"))
+    splitter, total = Splitter(table, source), 0
+    coarse_width = 2 ** (width(table).bit_length() - 1)  # so that the number of levels cannot aim the limit at one row
+    for block in read_blocks(source, table, table.read_columns):
+        total += len(block[table.target]) * coarse_width
+        if table.version > 1 and total > MAX_VALUES:
+            raise LimitExceeded(
+                f"{path}: expected at most {MAX_VALUES:,} encoded values (rows × inputs), and a row has "
+                f"{width(table):,} inputs: use fewer levels"
+            )
+        splitter.add(_parse_once(table, block))
+    return Rows(*_encode(table, splitter.parsed()), splitter.held_out())
+
+
+def _parse_once(table: Table, block: Block) -> Block:
+    """Return a block of version 1 whose cells are parsed, so that each use does not parse them again."""
+    if table.version > 1:
+        return block
+    parsed = {name: parse_column(column, block[name]) for name, column in table.columns.items()}
+    return {name: ParsedCells(RawColumn(block[name]), each, np.isnan(each)) for name, each in parsed.items()}
+
+
+class Splitter:
+    """Parses a file's blocks and splits the usable rows into training and held-out rows, by the table's version.
+
+    Args:
+        source: the file, beside which its images are.
+        holdout_key: of the secret rule. Only a caller that does not tell the two sets apart leaves it out.
+    """
+
+    def __init__(self, table: Table, source: str | Path = "", holdout_key: bytes = b"") -> None:
+        self._table, self._source, self._holdout_key = table, source, holdout_key
+        self._parsed = {name: [parse_column(table.columns[name], ())] for name in sorted(table.columns)}
+        self._codes = {name: [np.empty(0)] for name in self._parsed if isinstance(table.columns[name], Category)}
+        self._parsed |= {name: [np.empty(0, object)] for name in table.embedded}
+        self._held_out = [np.empty(0, np.bool_)]
+        self._person_indices: dict[str, int] = {}  # by identifier, in the order of appearance
+        self._persons = [np.empty(0, np.int64)]
+
+    def add(self, block: Block) -> None:
+        """Add the next block of rows."""
+        selected = select_rows(self._table, block)
+        for name, parts in self._parsed.items():
+            column = self._table.columns.get(name)
+            whole_block = parse_column(column, block[name]) if column else read_contents(block[name])
+            parts.append(whole_block[selected])
+        if self._table.version == 1:
+            self._held_out.append(select_held_out(self._table, block)[selected])
+            return
+        if self._table.person is not None:
+            cells = _require_parsed(block[self._table.person])
+            used, indices = np.unique(cells.key_indices[selected], return_inverse=True)
+            numbers = [
+                self._person_indices.setdefault(cells.keys[index], len(self._person_indices)) for index in used.tolist()
+            ]
+            self._persons.append(np.array(numbers, np.int64)[indices])
+            return
+        for name, parts in self._codes.items():
+            cells = _require_parsed(block[name])
+            parts.append(np.array([text_code(key) for key in cells.keys], np.float64)[cells.key_indices[selected]])
+
+    def parsed(self) -> dict[str, NDArray[Any]]:
+        """Return the parsed cells of the rows so far, by column."""
+        for parts in self._parsed.values():
+            if len(parts) > 1:
+                parts[:] = [np.concatenate(parts)]
+        return {name: whole for name, (whole,) in self._parsed.items()}
+
+    def persons(self) -> NDArray[np.int64]:
+        """Return the index of the person of each row so far; empty for a table without a person column."""
+        return np.concatenate(self._persons)
+
+    def held_out(self) -> NDArray[np.bool_]:
+        """Return which of the rows so far are held out."""
+        if not self._table.holds_out_rows:
+            return np.zeros(len(self.parsed()[self._table.target]), np.bool_)
+        if self._table.version == 1:
+            return np.concatenate(self._held_out)
+        if self._table.person is None and self._table.encoder is None:
+            return hold_out_by_content(self._table, self.parsed(), self.text_codes(), self._holdout_key)
+        if self._table.holdout == "secret":
+            return self._hold_out_by_key(self._holdout_key)
+        if self._table.person is not None:
+            return held_out_persons(list(self._person_indices))[self.persons()]
+        encoder = self._table.encoder
+        assert encoder is not None, "rows with the same text or image stay together"
+        cells = self.parsed()[encoder.column].tolist()
+        return held_out_persons(without_classes(cells, self._table.classes) if encoder.reads == "image" else cells)
+
+    def text_codes(self) -> dict[str, Floats]:
+        """Return, by category, the `text_code` of each row so far. Only a table without a person column has them."""
+        return {name: np.concatenate(codes) for name, codes in self._codes.items()}
+
+    def contents(self) -> list[bytes]:
+        """Return the digest of each row's text or image, as `digest_contents` does; none without an encoder."""
+        encoder = self._table.encoder
+        return digest_contents(encoder, self.parsed()[encoder.column], self._source) if encoder else []
+
+    def _hold_out_by_key(self, key: bytes) -> NDArray[np.bool_]:
+        if self._table.person is not None:
+            identifiers = (identifier.encode(errors="replace") for identifier in self._person_indices)
+            return held_out_by_key(identifiers, key)[self.persons()]
+        contents = self.contents()
+        has_content = np.array([bool(content) for content in contents], np.bool_)
+        return held_out_by_key(contents, key) & has_content  # the flow of rows counts the others
+
+
+def hold_out_by_content(
+    table: Table,
+    parsed: Mapping[str, NDArray[Any]],
+    codes: Mapping[str, Floats],
+    key: bytes,
+    indices: Words | None = None,
+) -> NDArray[np.bool_]:
+    """Return which rows of a table without persons are held out.
+
+    Args:
+        parsed, codes: as a `Splitter` returns them.
+        indices: as in `encode_rows`.
+    """
+    if table.holdout == "secret":
+        return held_out_by_key(encode_rows([*parsed.values(), *codes.values()], indices), key)
+    hashed = {**parsed, **codes}
+    if table.holdout == "inputs":
+        return held_out_inputs([hashed[name] for name in table.features])
+    return held_out_rows(list(hashed.values()), [parsed[name] for name in codes], indices)
+
+
+def parse_column(column: Numeric | Category | Date, cells: Sequence[str]) -> NDArray[Any]:
+    """Return a category's cells as level indices, and other cells as numbers or ordinal days."""
+    if isinstance(column, Category):
+        return parse_level_indices(column, cells).astype(np.int32)
+    return parse_values(column, cells)
+
+
+def read_contents(cells: Sequence[str]) -> NDArray[np.object_]:
+    """Return the texts or image paths that an encoder reads: as written, but trimmed to `MAX_CONTENT` characters."""
+    return np.array([cell.strip()[:MAX_CONTENT] for cell in cells], object)
+
+
+def encode_block(table: Table, block: Block) -> Rows:
+    """Return the encoded rows of one block."""
+    selected = select_rows(table, block)
+    parsed = {name: parse_column(column, block[name])[selected] for name, column in table.columns.items()}
+    return Rows(*_encode(table, parsed), select_held_out(table, block)[selected])
+
+
+def _encode(table: Table, parsed: Mapping[str, NDArray[Any]]) -> tuple[NDArray[np.float32], NDArray[Any]]:
+    """Return the inputs and targets of parsed rows that have a target. The inputs are allocated once."""
+    target, cells, features = table.columns[table.target], parsed[table.target], table.features
+    inputs, start = np.zeros((len(cells), width(table)), np.float32), 0
+    for name, column in features.items():
+        stop = start + _count_column_inputs(column)
+        column_inputs = inputs[:, start:stop]
+        start = stop
+        if isinstance(column, Category):
+            column_inputs[np.arange(len(column_inputs)), parsed[name]] = 1 / np.sqrt(len(features))
+        else:
+            column_inputs[:] = _encode_numbers(column, parsed[name]) / np.sqrt(len(features))
+    if isinstance(target, Category):
+        return inputs, cells.astype(np.int64)
+    return inputs, _scale_to_range(target, cells).astype(np.float32)
+
+
+def _require_parsed(cells: Sequence[str]) -> ParsedCells:
+    assert isinstance(cells, ParsedCells), "blocks of version 2 come from `parsing`"
+    return cells
+
+
+def select_rows(table: Table, block: Block) -> NDArray[np.bool_]:
+    """Return which rows of a block a study uses.
+
+    A row is selected by its own cells and before the split, so one more row changes one set by at most one row.
+    """
+    return has_target(table, block) & is_included(table, block)
+
+
+def is_included(table: Table, block: Block) -> NDArray[np.bool_]:
+    """Return which rows of a block meet the inclusion criteria."""
+    parsed = {name: parse_column(table.columns[name], block[name]) for name in table.include}
+    return meets_criteria(table, parsed, len(block[table.target]))
+
+
+def has_target(table: Table, block: Block) -> NDArray[np.bool_]:
+    """Return which rows of a block have a valid target and an identifier, as far as the table needs them."""
+    column, cells = table.columns[table.target], block[table.target]
+    if table.outcome is None:
+        is_labelled = np.ones(len(cells), np.bool_)
+    elif isinstance(column, Category):
+        is_labelled = parse_level_indices(column, cells) < len(column.levels)
+    else:
+        is_labelled = np.isfinite(parse_values(column, cells))
+    if table.person is None or not len(is_labelled):
+        return is_labelled
+    return is_labelled & ~_require_parsed(block[table.person]).missing
+
+
+def select_held_out(table: Table, block: Block) -> NDArray[np.bool_]:
+    """Return which rows of a block are held out in version 1, by a hash of each row's own cells.
+
+    Identical rows fall into the same set, so that no training row is also tested. The hash covers parsed values, not
+    their spelling: after one more empty cell, many programs write 1.0 for every 1 of the column.
+    """
+    rows = zip(*(_canonical_texts(table.columns[name], block[name]) for name in sorted(table.columns)), strict=True)
+    return np.array([crc32("\0".join(row).encode()) % HELD_OUT == 0 for row in rows], np.bool_)
+
+
+def _canonical_texts(column: Numeric | Category | Date, cells: Sequence[str]) -> Sequence[str]:
+    """Return each cell in a canonical spelling; empty for a numeric or date cell that does not parse."""
+    if isinstance(column, Category):
+        return list(map({cell: word(cell) for cell in set(cells)}.__getitem__, cells))
+    texts = cells.raw.texts() if isinstance(cells, ParsedCells) else cells
+    lines = "\n".join(texts) + "\n"
+    if isinstance(column, Numeric) and lines.count("\n") == len(texts) and _SHORTEST_FORMS.fullmatch(lines):
+        return texts
+    bits, indices = np.unique(parse_values(column, cells).view(np.int64), return_inverse=True)  # as bits, −0 is not 0
+    texts = ["" if math.isnan(value) else repr(value).removesuffix(".0") for value in bits.view(np.float64).tolist()]
+    return list(map(texts.__getitem__, indices.tolist()))
+
+
+def parse_values(column: Numeric | Date, cells: Sequence[str]) -> Floats:
+    """Return a column's cells as numbers or ordinal days; NaN where a cell does not parse."""
+    if isinstance(cells, ParsedCells):
+        return cells.values.copy()
+    if isinstance(column, Date):
+        return np.array([day(cell, column.format) for cell in cells], np.float64)
+    try:
+        numbers = np.fromiter(map(float, cells), np.float64, len(cells))
+    except ValueError:
+        return np.array([number(cell) for cell in cells], np.float64)
+    return np.where(np.isfinite(numbers), numbers, np.nan)
+
+
+def ends(column: Numeric | Category | Date) -> tuple[float, float]:
+    """Return the agreed range of a numeric or date column, as numbers or ordinal days."""
+    assert not isinstance(column, Category), "a category has no range"
+    assert column.range is not None, "the settings require a range of every model that asks for one"
+    if isinstance(column, Numeric):
+        return column.range
+    first, last = column.range
+    return float(first.toordinal()), float(last.toordinal())
+
+
+def parse_level_indices(column: Category, cells: Sequence[str]) -> NDArray[np.int64]:
+    """Return the index of each cell's level; the number of levels for any other text."""
+    if isinstance(cells, ParsedCells):
+        return cells.values
+    exact = {level.strip(): place for place, level in enumerate(column.levels)}
+    normalised = {word(level): place for level, place in exact.items() if word(level) or not level}
+    texts = [cell.strip() for cell in cells]
+    indices = {text: exact.get(text, normalised.get(word(text), len(column.levels))) for text in set(texts)}
+    return np.array([indices[text] for text in texts], np.int64)
+
+
+def _count_column_inputs(column: Numeric | Category | Date) -> int:
+    if isinstance(column, Category):
+        return len(column.levels) + 1  # the last input stands for any other text
+    return 2 if column.missing == "column" else 1
+
+
+def _encode_numbers(column: Numeric | Date, numbers: Floats) -> Floats:
+    """Return the inputs of a numeric or date column, shape (n, inputs of the column). No row has a norm above 1."""
+    missing = np.isnan(numbers)
+    if isinstance(column, Numeric) and isinstance(column.missing, float):
+        numbers = np.where(missing, column.missing, numbers)
+    scaled = np.nan_to_num(_scale_to_range(column, numbers), nan=0.0)
+    return np.column_stack([scaled, missing] if column.missing == "column" else [scaled])
+
+
+def _scale_to_range(column: Numeric | Date, numbers: Floats) -> Floats:
+    """Map the agreed range linearly to [−1, 1], and clip values outside it.
+
+    A column without an agreed range gets a fixed increasing map into (−1, 1), which depends on no other row.
+    """
+    if column.range is None:
+        mapped: Floats = np.arcsinh(numbers)
+        mapped /= 1 + np.abs(mapped)
+        return mapped
+    low, high = ends(column)
+    return np.clip((2 * numbers - low - high) / (high - low), -1, 1)

@@ -1,0 +1,107 @@
+"""Inclusion criteria: which rows meet them, and how they are written on the command line."""
+
+import csv
+import math
+import re
+from collections.abc import Mapping, Sequence
+from datetime import date
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.settings import Category, Date, Numeric, Table
+from fedbucket.protocol.settings.tables.cohort import COMPARISONS, Criterion, bound_value
+
+_BOUNDS = {
+    ">=": ("at_least",),
+    ">": ("above",),
+    "<=": ("at_most",),
+    "<": ("below",),
+    "=": ("at_least", "at_most"),
+}
+_SPELLINGS = {"≥": ">=", "≤": "<=", "==": "=", "≠": "!="}
+_CONDITION = re.compile(r"\s*(>=|<=|==|!=|[<>=≥≤≠]|(?<=\s)(?:not in|in)(?=[\s(\[]))\s*(\S.*)", re.DOTALL)
+_EXAMPLES = "'age >= 18', 'admitted < 2026-01-01' or 'ward in a, b'"
+
+
+def meets_criteria(table: Table, parsed: Mapping[str, NDArray[Any]], rows: int) -> NDArray[np.bool_]:
+    """Return which rows meet the criteria on the columns in `parsed`.
+
+    Each row is judged by its own cells, before they are clipped or substituted. A missing value meets no bound.
+    """
+    meets = np.ones(rows, np.bool_)
+    for name in table.include.keys() & parsed.keys():
+        column, cells = table.columns[name], parsed[name]
+        if isinstance(column, Category):
+            meets &= np.isin(cells, table.included_levels(name))
+            continue
+        cells = np.floor(cells) if isinstance(column, Date) else cells
+        for comparison, bound in table.include[name].bounds.items():
+            meets &= COMPARISONS[comparison](cells, bound_value(bound))
+    return meets
+
+
+def with_criteria(table: Table, conditions: Sequence[str]) -> Table:
+    """Return the table with conditions such as `age >= 18` as its criteria; raises RequestError."""
+    table = table.model_copy(update={"include": parse_criteria(table, conditions)})
+    if conditions and (mistakes := list(table.contradictions())):
+        raise RequestError("include", "; ".join(mistakes))
+    return table
+
+
+def parse_criteria(table: Table, conditions: Sequence[str]) -> dict[str, Criterion]:
+    """Return conditions as criteria by column; raises RequestError."""
+    settings: dict[str, dict[str, Any]] = {}
+    for condition in conditions:
+        try:
+            name, parsed = _parse_condition(table, condition.strip())
+        except ValueError as error:
+            raise RequestError("include", f"{condition!r}: {error}") from None
+        if parsed.keys() & settings.setdefault(name, {}).keys():
+            raise RequestError("include", f"{condition!r}: {name!r} already has such a condition: keep one")
+        settings[name] |= parsed
+    return {name: Criterion(**each) for name, each in settings.items()}
+
+
+def _parse_condition(table: Table, condition: str) -> tuple[str, dict[str, Any]]:
+    """Return a condition's column and settings. Names are tried longest first, since they may contain signs."""
+    for name in sorted([*table.columns, *table.ignore], key=len, reverse=True):
+        if condition.startswith(name) and (match := _CONDITION.fullmatch(condition, len(name))):
+            if name in table.ignore:
+                raise ValueError(f"{name!r} is not an agreed column: add it to [table.columns] by hand")
+            column, sign = table.columns[name], _SPELLINGS.get(match[1], match[1])
+            if isinstance(column, Category):
+                return name, {"one_of": _parse_levels(column, sign, match[2])}
+            if sign not in _BOUNDS:
+                raise ValueError(f"{name!r} is a {column.kind} column: expected one of {' '.join(_BOUNDS)}")
+            return name, dict.fromkeys(_BOUNDS[sign], _parse_bound(column, match[2]))
+    raise ValueError(f"expected a condition such as {_EXAMPLES}, on one of {', '.join(map(repr, table.columns))}")
+
+
+def _parse_levels(column: Category, sign: str, text: str) -> tuple[str, ...]:
+    if sign not in ("=", "!=", "in", "not in"):
+        raise ValueError("the column is a category: expected =, !=, in or not in")
+    named = [text]
+    if sign.endswith("in") and text not in column.levels:
+        listed = text[1:-1] if text[0] + text[-1] in ("()", "[]") else text
+        named = next(csv.reader([" ".join(listed.splitlines())], skipinitialspace=True), [])
+    named = [level if level in column.levels else level.strip().strip("'\"") for level in named]
+    if unknown := [level for level in named if level not in column.levels]:
+        raise ValueError(f"expected levels among {', '.join(map(repr, column.levels))}, got {unknown[0]!r}")
+    if sign in ("=", "in"):
+        return tuple(level for level in column.levels if level in named)
+    return tuple(level for level in column.levels if level and level not in named)
+
+
+def _parse_bound(column: Numeric | Date, text: str) -> float | date:
+    try:
+        if isinstance(column, Date):
+            return date.fromisoformat(text)
+        if math.isfinite(bound := float(text)):
+            return bound
+    except ValueError:
+        pass
+    expected = "a date such as 2026-12-31" if isinstance(column, Date) else "a number"
+    raise ValueError(f"expected {expected}, got {text!r}; give each condition separately")

@@ -1,0 +1,69 @@
+"""How many rows of a file a study leaves out, and why."""
+
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.formats.reading import Block
+from fedbucket.tables.rows.encoding import has_target, is_included
+from fedbucket.tables.rows.parsing import ParsedCells
+
+
+class LeftOut(NamedTuple):
+    """The protected units that are in neither set, each under the first reason that applies to it."""
+
+    malformed: int = 0
+    excluded: int = 0
+    without_person: int = 0
+    without_outcome: int = 0
+
+
+_EXCLUDED, _WITHOUT_PERSON, _WITHOUT_OUTCOME, USED = range(1, 5)
+
+
+def find_statuses(table: Table, block: Block) -> NDArray[np.int64]:
+    """Return `USED` for each used row, and for any other the position of its reason in `LeftOut`."""
+    statuses = np.where(has_target(table, block), USED, _WITHOUT_OUTCOME)
+    identifiers = block[table.person] if table.person else None
+    if isinstance(identifiers, ParsedCells):
+        statuses[identifiers.missing] = _WITHOUT_PERSON
+    statuses[~is_included(table, block)] = _EXCLUDED
+    return statuses
+
+
+class LeftOutCounter:
+    """Counts rows or, with `per_person`, the persons none of whose rows is used.
+
+    A person is counted under the reason of the row that passed most checks. Rows without an identifier are then not
+    counted, because any number of them may belong to one person.
+    """
+
+    def __init__(self, table: Table, per_person: bool) -> None:
+        self._table, self._per_person = table, per_person
+        self._rows = np.zeros(USED + 1, np.int64)
+        self._persons: dict[str, int] = {}
+
+    def add(self, block: Block) -> None:
+        """Add the next block of rows."""
+        statuses = find_statuses(self._table, block)
+        identifiers = block[self._table.person] if self._table.person else None
+        self._rows += np.bincount(statuses, minlength=len(self._rows))
+        if self._per_person and isinstance(identifiers, ParsedCells):
+            best = np.zeros(len(identifiers.keys), np.int64)
+            np.maximum.at(best, identifiers.key_indices[~identifiers.missing], statuses[~identifiers.missing])
+            for key, status in zip(identifiers.keys, best.tolist(), strict=True):
+                if status > self._persons.get(key, 0):
+                    self._persons[key] = status
+
+    @property
+    def rows(self) -> int:
+        """The number of rows so far, whether used or not."""
+        return int(self._rows.sum())
+
+    def count(self, malformed: int) -> LeftOut:
+        """Return the counts so far. `malformed` is the number of lines that the reader skipped."""
+        if self._per_person:
+            return LeftOut(*np.bincount([*self._persons.values(), USED])[:USED].tolist())
+        return LeftOut(malformed, *self._rows[_EXCLUDED:USED].tolist())

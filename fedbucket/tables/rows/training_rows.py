@@ -1,0 +1,50 @@
+"""A file's rows for a site's own models: the training rows with their persons, and those of a test set."""
+
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
+from fedbucket.tables.rows.encoding import Splitter
+from fedbucket.tables.rows.parsing import read_blocks
+
+
+def read_training_rows(
+    path: str | Path,
+    table: Table,
+    holdout_key: bytes = b"",
+    own_person: str | None = None,
+    *,
+    with_held_out: bool = False,
+) -> tuple[Columns, NDArray[np.int64]]:
+    """Return the training rows in the file's order, each with weight 1, and the index of each row's person.
+
+    If the table has no person column, the site's `own_person` serves. A row without either is a person of its own.
+    With `with_held_out`, the held-out rows follow.
+    """
+    own_person = None if table.person else own_person
+    split = read_split(path, table, with_persons=True, holdout_key=holdout_key, own_person=own_person)
+    return list_training_rows(split, with_held_out)
+
+
+def list_training_rows(split: Split, with_held_out: bool = False) -> tuple[Columns, NDArray[np.int64]]:
+    """Return what `read_training_rows` does, of rows that have been read."""
+    parts = list(split) if with_held_out else [split.training]
+    rows, named = join_columns(parts), [part.persons for part in parts if part.persons is not None]
+    persons = np.concatenate(named) if named else np.arange(len(rows))
+    if rows.own_persons is not None:
+        _, first_rows, person_of_row = np.unique(rows.own_persons, return_index=True, return_inverse=True)
+        persons = np.where(rows.own_persons == 0, persons, first_rows[person_of_row])
+    return Columns(rows.values, np.ones(len(rows))), persons
+
+
+def read_all_rows(path: str | Path, table: Table) -> Columns:
+    """Return the rows of a test set in the file's order. It needs no person column."""
+    table = table.model_copy(update={"person": None})
+    splitter = Splitter(table, path, b"")
+    for block in read_blocks(path, table, table.read_columns):
+        splitter.add(block)
+    parsed = splitter.parsed()
+    return Columns(parsed, np.ones(len(parsed[table.target])))

@@ -1,0 +1,194 @@
+"""Propose one column's kind, with its range or levels, from the counts of its values."""
+
+import math
+import re
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from fedbucket.protocol.errors import RequestError
+from fedbucket.tables.blocks.tally import find_quantiles
+from fedbucket.tables.formats.cells import day, names_somebody, number
+from fedbucket.tables.formats.reading import unnamed
+from fedbucket.tables.schema.persons import (
+    are_measurements,
+    count_persons,
+    holds_identifiers,
+    names_person,
+)
+from fedbucket.tables.schema.sites import Sites
+from fedbucket.tables.schema.value_counts import (
+    FEWEST_PERSONS,
+    FORMATS,
+    MAX_CLASSES,
+    MAX_LEVELS,
+    MIN_EVIDENCE,
+    Seen,
+    find_number_range,
+    has_common_codes,
+    propose_date,
+)
+
+ROW_NUMBER = "is an identifier: it counts the rows"
+MANY_CODES = "different values, more than a category has by default"
+_MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
+_UNLIKELY_REPEATS = 20  # expected among random integers, so that none occurs with a probability of e⁻²⁰
+_SPARSEST = 100  # integers per row in the span of row numbers; of random ones, one in 200 would then be a repeat
+_CALLED_NUMBER = re.compile(r"(?i)(number|nr)$")
+COUNTED = re.compile(r"(?i)platelet|cyte|phil|cell|node|lesion|copy|follicle|colony|vessel|child")
+_NUMBERED = re.compile(
+    r"(?i)(record|case|chart|file|serial|study|screening|sample|specimen|accession|hospital|admission|encounter"
+    r"|invoice|order|policy|claim|contract|loan|card|ticket|phone|registration|reference|row)[\W_]*(number|nr)$"
+)
+
+
+def propose_target(file: Path, name: str, counts: Seen, task: str | None = None) -> dict[str, Any]:
+    distinct = len(counts.words)
+    if distinct < 2:
+        only = f"{next(iter(counts.words))!r} in every row" if distinct else "nothing but empty cells"
+        raise RequestError(
+            "target", f"{file}: expected a target with two values or more, {name!r} has {only}: name another"
+        )
+    numbers = find_number_range(counts)
+    is_continuous = distinct > _MAX_INTEGER_CLASSES or any(number(text) % 1 for text in counts.words)
+    if numbers and (task == "regression" or (task is None and is_continuous)):
+        return {"kind": "numeric", "range": numbers}
+    if distinct > MAX_CLASSES:
+        raise RequestError(
+            "target",
+            f"{file}: expected a target of numbers, or of at most {MAX_CLASSES} classes; {name!r} has {distinct:,} "
+            "different texts: name another column",
+        )
+    # The two largest classes are part of the question, so they need fewer persons.
+    largest = {text for text, _ in counts.words.most_common(2) if counts.holders(text) >= MIN_EVIDENCE}
+    common = sorted({*counts.common(), *largest} - {""})
+    if len(common) < 2:
+        raise RequestError(
+            "target",
+            f"{file}: expected a target with two classes or more that {MIN_EVIDENCE} rows have, "
+            f"{name!r} has {len(common)}: name another",
+        )
+    return {"kind": "category", "levels": common}
+
+
+def propose_input(
+    name: str, counts: Seen, files: int, sampled_from: int = 0, is_coded: bool = False, is_requested: bool = False
+) -> dict[str, Any] | str:
+    """Return an input's settings, or the reason to ignore it. A requested category keeps all its common levels."""
+    distinct = len(counts.words)
+    if distinct < 2:
+        return "has one value only" if distinct else "is empty"
+    is_measured = are_measurements(counts.words) or is_measurement(name, counts, files)
+    is_named = (names_somebody(name) and not is_measured) or name == unnamed(1)
+    if distinct > counts.present / 10 and distinct > MIN_EVIDENCE and is_named:
+        return "is an identifier, by its name"
+    if not is_measured and holds_identifiers(name, list(counts.words)):
+        return "is an identifier"
+    missing = {"missing": "column"} if counts.absent else {}
+    if _is_row_number(counts, files, sampled_from):
+        return ROW_NUMBER
+    if not is_coded and (numbers := find_number_range(counts)):
+        return {"kind": "numeric", "range": numbers} | missing
+    if not is_coded and (dates := propose_date(counts)):
+        return dates | missing
+    if distinct == counts.present > MIN_EVIDENCE:
+        return "is an identifier, or free text: it has another value in each row"
+    if distinct > MAX_LEVELS and not has_common_codes(counts):
+        if len(set(counts.common()) - {""}) < 2:
+            return f"is an identifier, or free text: it has {distinct:,} different values"
+        if not is_requested:
+            return f"has {distinct:,} {MANY_CODES}"
+    frequent = dict(counts.words.most_common(None if is_requested else MAX_LEVELS))
+    common = [text for text in counts.common() if not text or text in frequent]
+    others = sum(counts.holders(text) for text in counts.words.keys() - common)
+    if not any(common) or (len(common) == 1 and others < FEWEST_PERSONS):
+        return f"has fewer than two values that {FEWEST_PERSONS} persons share"
+    return {"kind": "category", "levels": common}
+
+
+def propose_sampled_input(
+    sites: Sites, name: str, counts: Seen, is_coded: bool, is_requested: bool = False
+) -> dict[str, Any] | str:
+    """Do the same for a column of which only some rows were counted."""
+    files, rows = len(sites.files), sum(each.survey.rows for each in sites.detections)
+    if not sites.is_large:
+        return propose_input(name, counts, files, rows, is_coded, is_requested)
+    # A thin sample of whole amounts has no repeats either, so only all rows tell them from row numbers.
+    proposed = propose_input(name, counts, files, rows * _SPARSEST, is_coded, is_requested)
+    if proposed == ROW_NUMBER:
+        values = count_persons(sites.sources, name)
+        if values.rows - values.count > values.rows / (10 * _SPARSEST):
+            return propose_input(name, counts, files, 0, is_coded, is_requested)
+    return proposed
+
+
+def propose_duration(sites: Sites, name: str, counts: Seen) -> dict[str, Any] | None:
+    """Return the settings of a column of typed durations, which are never codes or identifiers; None for any other."""
+    days = find_number_range(counts) if sites.is_duration(name) else None
+    if days is None:
+        return None
+    return {**sites.describe_number(name), "range": days} | ({"missing": "column"} if counts.absent else {})
+
+
+def find_shared_format(sites: Sites, name: str) -> dict[str, str]:
+    """Return the `format` setting of a date column if all files write their dates in one format other than ISO."""
+    pairs = [pair for texts in sites.standardise(name, False) for pair in islice(texts.items(), 200) if pair[1]]
+    form = next((each for each in FORMATS if all(day(text, each) == day(iso, None) for text, iso in pairs)), None)
+    return {"format": form} if form else {}
+
+
+def adapt_to_sums(column: dict[str, Any], counts: Seen) -> dict[str, Any]:
+    """Return a column for the additive model, which learns ranges itself. Two common numbers are a category.
+
+    So are 0 and 1, even if one of them is rare: these names identify nobody.
+    """
+    if "duration" in column:
+        return without_range(column)
+    if column["kind"] == "numeric" and counts.words.keys() == {"0", "1"}:
+        return {"kind": "category", "levels": ["0", "1"]}
+    if column["kind"] == "numeric" and len(counts.words) == 2 and counts.words.keys() <= set(counts.common()):
+        return {"kind": "category", "levels": counts.common()}
+    return without_range(column)
+
+
+def without_range(column: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in column.items() if name != "range"}
+
+
+def describe_doubt(counts: Seen) -> str | None:
+    """Return why a column that is proposed as a category may be numeric; None if nothing suggests that."""
+    others = sorted(text for text in counts.words if math.isnan(number(text)))
+    numbers = counts.words.total() - sum(counts.words[text] for text in others)
+    if others and 2 * numbers > counts.words.total() and not find_number_range(counts):
+        return f"is read as a category, though most cells are numbers: others are such as {others[0]!r}"
+    return None
+
+
+def _is_row_number(counts: Seen, files: int, sampled_from: int) -> bool:
+    """Return whether the cells are consecutive integers, each once per file, or a part of such integers.
+
+    Measurements repeat by chance, so integers that lie close together and never repeat are row numbers with gaps.
+    """
+    values = [number(text) for text in counts.words]
+    if (
+        len(values) <= MIN_EVIDENCE
+        or max(counts.words.values()) > files
+        or not all(value.is_integer() for value in values)
+    ):
+        return False
+    span = max(values) - min(values) + 1
+    expected_repeats = len(values) ** 2 / (2 * span)
+    has_gaps = max(counts.words.values()) == 1 and expected_repeats >= _UNLIKELY_REPEATS
+    return span == len(set(values)) or span <= sampled_from or has_gaps
+
+
+def is_measurement(name: str, counts: Seen, files: int) -> bool:
+    """Return whether a column called "… number" is a count: by its name, or by values that repeat or crowd."""
+    if not _CALLED_NUMBER.search(name) or names_person(name) or _NUMBERED.search(name) or not find_number_range(counts):
+        return False
+    rows = {text: count for text, count in counts.words.items() if not math.isnan(number(text))}
+    low, lower, upper, high = find_quantiles([*map(number, rows)], [*rows.values()], [0.01, 0.25, 0.75, 0.99])
+    if COUNTED.search(name):
+        return bool(high < 10**8)  # a cell number may be a telephone number
+    repeats = max(counts.words.values()) > files  # each file may number its rows from 1
+    return bool(high < 10_000 and (repeats or upper - lower < 0.4 * (high - low)))

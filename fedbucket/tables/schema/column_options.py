@@ -1,0 +1,34 @@
+"""Match the column names in the options of `new` with the files' headers, by the reader's rules."""
+
+from collections.abc import Collection
+
+from fedbucket.tables.formats.normalising import match_name
+
+_AFTER_NAME = "=<>!≤≥≠: "
+
+
+def match_leading_name(text: str, names: Collection[str]) -> str:
+    """Return an option such as `AGE >= 18` or `Sex=f` with the header's spelling of its column."""
+    ends = [len(text), *(place for place in reversed(range(1, len(text))) if text[place] in _AFTER_NAME)]
+    for end in ends:
+        written = text[:end].rstrip()
+        if (name := match_name(written, names)) in names:
+            return name + text[len(written) :]
+    return text
+
+
+def match_term(text: str, names: Collection[str]) -> str:
+    """Return COLUMN, log(COLUMN), or two of those joined by a colon, with the headers' spelling."""
+    if (name := match_name(text, names)) in names:
+        return name
+    if ":" in text:
+        return ":".join(match_term(part, names) for part in text.split(":", 1))
+    if text.startswith("log(") and text.endswith(")"):
+        return f"log({match_name(text[len('log(') : -1], names)})"
+    return text
+
+
+def split_level(text: str, names: Collection[str]) -> tuple[str, str | None]:
+    """Return the column and the level of COLUMN=LEVEL. A column's name may contain the sign too."""
+    name, equals, level = text.partition("=")
+    return (name, level) if equals and text not in names else (text, None)

@@ -1,0 +1,103 @@
+"""A data frame of pandas, Polars or Arrow as the content of a Parquet file, with its types."""
+
+import sys
+from collections import Counter
+from datetime import datetime, time
+from typing import Any
+
+import pyarrow as pa
+
+from fedbucket.protocol.errors import RequestError
+from fedbucket.tables.formats.raw import typed_text
+from fedbucket.tables.formats.sources import require_readable_width
+from fedbucket.tables.schema.site_split import format_parquet
+
+
+def format_frame(frame: Any, argument: str) -> bytes:
+    """Return the file; raises RequestError for `argument` unless it is a data frame with rows."""
+    pandas = sys.modules.get("pandas")
+    if pandas is not None and isinstance(frame, pandas.DataFrame):
+        require_readable_width(argument, len(frame.columns))
+        table = _convert_pandas(frame, argument)
+    elif hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema"):
+        require_readable_width(argument, len(frame.schema))
+        table = pa.table(frame)
+        _refuse_repeated_names(table.column_names, argument)
+        table = _order_enums(table, frame)
+    else:
+        hint = ": call its collect()" if hasattr(frame, "collect") else ""
+        expected = "expected a data frame of pandas, Polars or Arrow, or a path"
+        raise RequestError(argument, f"{expected}, got {type(frame).__name__}{hint}")
+    if not table.num_rows:
+        raise RequestError(argument, "expected a data frame with rows, got an empty one")
+    columns = [_make_storable(column) for column in table.columns]
+    return format_parquet(pa.table(columns, table.column_names, metadata=table.schema.metadata))
+
+
+def _refuse_repeated_names(names: list[str], argument: str) -> None:
+    for name, times in Counter(names).items():
+        if times > 1:
+            raise RequestError(argument, f"expected the column {name!r} once, got it {times} times: rename them")
+
+
+def _order_enums(table: Any, frame: Any) -> Any:
+    """Mark the Enum columns of a Polars frame as ordered, which older versions of Polars do not export."""
+    polars = sys.modules.get("polars")
+    if polars is None or not isinstance(frame, polars.DataFrame):
+        return table
+    for index, (name, dtype) in enumerate(frame.schema.items()):
+        if isinstance(dtype, polars.Enum):
+            cells = table.column(index).combine_chunks()
+            ordered = pa.DictionaryArray.from_arrays(cells.indices, cells.dictionary, ordered=True)
+            table = table.set_column(index, name, ordered)
+    return table
+
+
+def _convert_pandas(frame: Any, argument: str) -> Any:
+    """Return the Arrow table. A named index becomes a column, since it often holds the site or the person."""
+    named = [name for name in frame.index.names if name is not None and name not in frame.columns]
+    frame = frame.reset_index(named).reset_index(drop=True)
+    frame.columns = [str(name) for name in frame.columns]
+    _refuse_repeated_names(list(frame.columns), argument)
+    for name in frame.columns:
+        column = frame[name]
+        convertible = _make_convertible(column)
+        if convertible is not column:  # each assignment takes time in proportion to all columns
+            frame[name] = convertible
+    return pa.Table.from_pandas(frame, preserve_index=False)
+
+
+def _make_convertible(column: Any) -> Any:
+    if column.dtype.name == "category":  # Parquet keeps the order of levels only for strings
+        return column.cat.rename_categories(_name_level)
+    if hasattr(column, "sparse"):
+        return column.sparse.to_dense()
+    try:
+        if not isinstance(pa.array(column).type, pa.ExtensionType):
+            return column
+    except (pa.ArrowException, OverflowError):
+        pass
+    return column.astype(object).map(typed_text, na_action="ignore")  # mixed types, periods or intervals
+
+
+def _make_storable(column: Any) -> Any:
+    """Return a column without the view types of Polars, for which Arrow lacks some functions."""
+    kind = column.type
+    if pa.types.is_dictionary(kind):
+        whole = column.combine_chunks()
+        levels = pa.array([_name_level(level) for level in whole.dictionary.to_pylist()], pa.string())
+        return pa.DictionaryArray.from_arrays(whole.indices.cast(pa.int32()), levels, ordered=kind.ordered)
+    if pa.types.is_time(kind):
+        return pa.array([typed_text(value) for value in column.to_pylist()], pa.string())
+    if pa.types.is_binary_view(kind):
+        return column.cast(pa.binary())
+    return column.cast(pa.string()) if pa.types.is_string_view(kind) else column
+
+
+def _name_level(level: Any) -> str:
+    """Return a category's level as a model spells it when it scores a frame."""
+    if isinstance(level, bytes):
+        return level.decode(errors="replace")
+    if isinstance(level, datetime) and level.time() == time():
+        return str(level.date())
+    return "" if level is None else str(level)

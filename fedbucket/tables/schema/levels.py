@@ -1,0 +1,84 @@
+"""What the names of a category's levels mean: which is the event, which is the baseline, and how they are ordered."""
+
+import re
+from collections.abc import Iterable, Sequence
+from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
+
+from fedbucket.tables.formats.normalising import fold_text, level_key
+
+_EVENTS = re.compile(
+    r"1|yes|y|true|ja|oui|s[ií]|sim|cases?|dead|deaths?|died|deceased|expired|fatal|killed|event|pos(itive)?|present"
+    r"|abnormal|malignant|cancer|tumou?r|diseased?|sick|ill|infected|relapsed?|recurr(ed|ence)|progress(ed|ion)"
+    r"|readmitted|churn(ed)?|default(ed)?|fraud(ulent)?|tot|verstorben|décédé"
+)
+_NON_EVENTS = re.compile(
+    r"0|no|n|false|nein|non|nee|não|none|controls?|ctrl|alive|living|lived|surviv(ed|or|al)|censor(ed)?|neg(ative)?|absent"
+    r"|normal|benign|healthy|well|discharged|recovered|remission|retained|stayed|paid|legit(imate)?|lebend|vivant"
+    r"|.* free"
+)
+_BASELINES = re.compile(
+    r"0|no|false|nein|non|nee|não|none|never( .*)?|placebo|sham|controls?|ctrl|(usual|standard)( of)? care|standard"
+    r"|obs(ervation)?|reference|baseline|untreated|unexposed|neg(ative)?|absent|normal|healthy|wild ?type|non ?smoker"
+)
+_NEGATION = re.compile(r"(?:no|not|non|un|without) ?")
+
+
+def find_event(levels: Sequence[str]) -> str | None:
+    """Return the one of two levels that names an event; None unless their names make that clear.
+
+    Example:
+        find_event(["case", "control"]) == "case"
+    """
+    if len(levels) != 2:
+        return None
+    for event, other in (levels, levels[::-1]):
+        if _EVENTS.fullmatch(_simplify(event)) and _NON_EVENTS.fullmatch(_simplify(other)):
+            return event
+        if _negates(other, event):
+            return other if _NON_EVENTS.fullmatch(_simplify(event)) else event
+    cases = [level for level in levels if _simplify(level) in ("case", "cases", "dead", "death", "died", "deceased")]
+    if len(cases) == 1 and not all(_EVENTS.fullmatch(_simplify(level)) for level in levels):
+        return cases[0]
+    controls = [level for level in levels if _simplify(level) in ("control", "controls", "censored", "healthy")]
+    return next(level for level in levels if level not in controls) if len(controls) == 1 else None
+
+
+def find_baseline(levels: Sequence[str]) -> str | None:
+    """Return the level whose name says that others are compared with it, such as "placebo" or "never"."""
+    event = find_event(levels)
+    if event is not None:
+        return next(level for level in levels if level != event)
+    return next((level for level in levels if _BASELINES.fullmatch(_simplify(level))), None)
+
+
+def put_last(levels: Sequence[str], event: str | None) -> list[str]:
+    """Return the levels with the event last. Models of two classes give the risk of the second."""
+    return sorted(levels, key=lambda level: level == event)
+
+
+def arrange_levels(levels: Sequence[str], orders: Iterable[Sequence[str]]) -> list[str] | None:
+    """Return the levels in the order that files declare; None if they declare none, or contradict each other.
+
+    A declared level that is not among `levels` is never added. Those that no file declares come last.
+    """
+    sorter = TopologicalSorter[str]()
+    for order in orders:
+        for earlier, later in pairwise(dict.fromkeys(filter(None, map(level_key, order)))):
+            sorter.add(later, earlier)
+    try:
+        ranks = {key: rank for rank, key in enumerate(sorter.static_order())}
+    except CycleError:
+        return None
+    if sum(level_key(level) in ranks for level in levels) < 2:
+        return None
+    return sorted(levels, key=lambda level: ranks.get(level_key(level), len(ranks)))
+
+
+def _simplify(level: str) -> str:
+    return re.sub(r"(?<=\w)[ _-]+", " ", fold_text(level))
+
+
+def _negates(negated: str, level: str) -> bool:
+    whole, stem = _simplify(negated), _simplify(level)
+    return whole.endswith(stem) and _NEGATION.fullmatch(whole.removesuffix(stem)) is not None

@@ -1,0 +1,106 @@
+"""What the values of a prediction's target suggest: a count, an amount, or which class is the event."""
+
+import math
+import re
+from collections import Counter
+from collections.abc import Sequence
+from itertools import pairwise
+
+import numpy as np
+
+from fedbucket.tables.formats.cells import number
+from fedbucket.tables.schema.value_counts import Seen
+
+_CLASS_NAME = re.compile(r"(?i)(^|[\W_])(stage|grade|class|digit|category|type|ecog)$")
+_LARGEST_COUNT = 50  # beside a few small integers, a larger one is a code such as 99
+_TAIL_SHARE = 0.04  # of the rows, at the last of a count's consecutive values
+_STRAY_SHARE = 0.01  # of the rows, beyond a gap in the values
+_RARE_EVENT = 1 / 3
+_SKEWNESS = 1.0  # an exponential distribution has 2
+_VARIATION = 0.6  # standard deviation over mean. With less, factors and summands are much the same
+_REFUND_SHARE = 0.05  # of the rows, and of the total of the positive amounts
+_OUTLIER_FACTOR = 50  # times the mean positive amount: far above any cap that a private sum can afford
+_OUTLIER_SHARE = 0.1  # of the total, which is the error that a predicted total may have without a warning
+_SITE_FACTOR = 1.7
+_FEWEST_SITE_ROWS = 30
+
+
+def is_count(name: str, counts: Seen) -> bool:
+    """Return whether a column has consecutive integers from 0, whose frequencies fall away in a tail."""
+    rows = {number(text): count for text, count in counts.words.items()}
+    if _CLASS_NAME.search(name) or not all(0 <= value <= _LARGEST_COUNT and value.is_integer() for value in rows):
+        return False
+    frequencies: list[int] = []
+    while len(frequencies) in rows:
+        frequencies.append(rows[len(frequencies)])
+    total = counts.words.total()
+    if sum(frequencies) < (1 - _STRAY_SHARE) * total:
+        return False
+    # A count with excess zeros has a second peak.
+    return _falls_away(frequencies, total) or _falls_away([0, *frequencies[1:]], total)
+
+
+def _falls_away(frequencies: Sequence[int], total: int) -> bool:
+    """Return whether the frequencies fall from their peak to a small share of `total` rows."""
+    tail = frequencies[int(np.argmax(frequencies)) :]
+    if len(tail) < 3 or tail[-1] > _TAIL_SHARE * total:
+        return False
+    if tail[-2] > 0.6 * tail[0]:  # even classes and one rare class
+        return False
+    # The last value may stand for "or more", and so be more frequent than the one before.
+    return all(later <= earlier + 3 * math.sqrt(earlier + later) for earlier, later in pairwise(tail[:-1]))
+
+
+def find_rare_class(levels: Sequence[str], counts: Seen) -> str | None:
+    """Return the one of two classes that under a third of their rows have."""
+    if len(levels) != 2:
+        return None
+    total = sum(counts.words[level] for level in levels)
+    return next((level for level in levels if counts.words[level] < _RARE_EVENT * total), None)
+
+
+def explain_log_link(by_site: Sequence[Counter[float]]) -> str | None:
+    """Return why a target that is never negative suits the log link, as a phrase; None if it does not.
+
+    Args:
+        by_site: each site's number of rows with each value.
+    """
+    pooled = sum(by_site, Counter[float]())
+    values = np.array(list(pooled)) / max(pooled)
+    rows = np.array(list(pooled.values()))
+    mean = np.average(values, weights=rows)
+    deviation = math.sqrt(np.average((values - mean) ** 2, weights=rows))
+    third_moment = np.average((values - mean) ** 3, weights=rows)
+    if deviation > _VARIATION * mean and third_moment > _SKEWNESS * deviation**3:
+        return "is skewed"
+    means = [
+        np.average(list(site), weights=list(site.values())) for site in by_site if site.total() >= _FEWEST_SITE_ROWS
+    ]
+    if means and max(means) > _SITE_FACTOR * min(means):
+        return "differs between sites by a factor"
+    return None
+
+
+def is_amount_with_refunds(by_site: Sequence[Counter[float]]) -> bool:
+    """Return whether a target would suit the log link but for a few negative values, which change its total little."""
+    pooled = sum(by_site, Counter[float]())
+    negative = Counter({value: rows for value, rows in pooled.items() if value < 0})
+    if not 0 < negative.total() <= _REFUND_SHARE * pooled.total():
+        return False
+    refunded = -sum(value * rows for value, rows in negative.items())
+    paid = sum(value * rows for value, rows in pooled.items() if value > 0)
+    if refunded > _REFUND_SHARE * paid:
+        return False
+    return explain_log_link([site - negative for site in by_site]) is not None
+
+
+def has_dominant_outliers(by_site: Sequence[Counter[float]]) -> bool:
+    """Return whether a few huge amounts hold much of the total."""
+    pooled = sum(by_site, Counter[float]())
+    positive = Counter({value: rows for value, rows in pooled.items() if value > 0})
+    if not positive:
+        return False
+    total = sum(value * rows for value, rows in positive.items())
+    threshold = _OUTLIER_FACTOR * total / positive.total()
+    outlying = sum(value * rows for value, rows in positive.items() if value > threshold)
+    return outlying > _OUTLIER_SHARE * total

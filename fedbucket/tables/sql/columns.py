@@ -1,0 +1,129 @@
+"""Convert a query's result to Arrow, so that a cell's value depends on no other row and not on the host.
+
+A column's type comes from the database's description of the result, never from its values. Where that gives no exact
+type, as always in SQLite, the column is text, and each cell is written by its own type.
+"""
+
+import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+
+import pyarrow as pa
+
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.tables.formats.normalising import tidy_text
+from fedbucket.tables.formats.raw import typed_text
+from fedbucket.tables.sql.special_values import choose_cleaner, is_calendar_interval
+
+_POSTGRESQL_TYPES: Mapping[int, Any] = {  # by the type's object identifier in pg_type
+    16: pa.bool_(),
+    20: pa.int64(),
+    21: pa.int64(),
+    23: pa.int64(),
+    700: pa.float64(),
+    701: pa.float64(),
+    1082: pa.date32(),
+    1114: pa.timestamp("us"),
+    1184: pa.timestamp("us", "UTC"),
+}
+_POSTGRESQL_NUMERIC = 1700
+_MONTH = timedelta(days=30)  # as the drivers convert it
+_MAX_PRECISION = 38  # digits of Arrow's decimal128
+
+
+def build_schema(dialect: str, description: Sequence[Sequence[Any]]) -> Any:
+    """Return the Arrow schema of a result with this PEP 249 description; raises FedbucketError for a repeated name."""
+    names = [str(column[0]) for column in description]
+    repeated = [repr(name) for name, times in Counter(map(tidy_text, names)).items() if times > 1]
+    if repeated:
+        raise FedbucketError(
+            f"the query returns several columns named {', '.join(repeated)}: list the columns, and name each with AS"
+        )
+    types = [_choose_type(column) if dialect == "postgresql" else pa.string() for column in description]
+    return pa.schema(zip(names, types, strict=True))
+
+
+def _choose_type(column: Sequence[Any]) -> Any:
+    code, precision, scale = column[1], column[4], column[5]
+    if code == _POSTGRESQL_NUMERIC and precision and scale is not None and 0 <= scale <= precision <= _MAX_PRECISION:
+        return pa.decimal128(precision, scale)
+    return _POSTGRESQL_TYPES.get(code, pa.string())
+
+
+class RowConverter:
+    """Converts the rows of a result with this PEP 249 description.
+
+    Attributes:
+        dropped: by column, the number of dates so far that became missing values.
+        long_intervals: the columns so far with an interval that may have had months or years.
+    """
+
+    def __init__(self, dialect: str, description: Sequence[Sequence[Any]]) -> None:
+        self.schema = build_schema(dialect, description)
+        self.dropped: Counter[str] = Counter()
+        self._cleaners = [choose_cleaner(dialect, column) for column in description]
+        self.long_intervals: set[str] = set()
+        self._intervals = {str(column[0]) for column in description if is_calendar_interval(dialect, column)}
+
+    def convert(self, rows: Sequence[Sequence[Any]]) -> Any:
+        """Return rows of Python values as an Arrow record batch; raises FedbucketError, which names the column."""
+        arrays = []
+        for values, field, clean in zip(zip(*rows, strict=True), self.schema, self._cleaners, strict=True):
+            try:
+                arrays.append(_convert_column(list(map(clean, values)) if clean else values, field.type))
+            except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
+                problem = "expected dates in the years 1 to 9999" if pa.types.is_temporal(field.type) else error
+                raise FedbucketError(f"column {field.name!r}: {problem}. Convert or omit it in the query") from None
+            if clean:
+                self.dropped[field.name] += arrays[-1].null_count - values.count(None)
+            if field.name in self._intervals and any(map(_may_have_months, values)):
+                self.long_intervals.add(field.name)
+        return pa.record_batch(arrays, schema=self.schema)
+
+
+def _may_have_months(value: Any) -> bool:
+    return isinstance(value, timedelta) and abs(value) >= _MONTH
+
+
+def _convert_column(values: Sequence[Any], kind: Any) -> Any:
+    if kind != pa.string():
+        return pa.array(values, kind, from_pandas=True)  # NaN becomes null, which a decimal column needs
+    if set(map(type, values)) <= {str, type(None)}:
+        return pa.array(values, kind)
+    return pa.array([None if value is None else format_cell(value) for value in values], kind)
+
+
+def format_cell(value: Any) -> str:
+    """Return a value as text that reads the same under every `[file]` declaration.
+
+    Times with a zone are converted to UTC, and an interval is a number of days.
+    """
+    match value:
+        case bool():
+            return "true" if value else "false"
+        case Decimal():
+            return _format_decimal(value)
+        case datetime():
+            return (value.astimezone(UTC) if value.tzinfo else value).isoformat(" ")
+        case time():
+            return value.isoformat()
+        case timedelta():
+            return typed_text(value / timedelta(days=1))
+        case bytes() | bytearray() | memoryview():
+            return value.hex()
+        case list() | tuple() | dict():
+            return json.dumps(value, default=format_cell, ensure_ascii=False)
+    return typed_text(value)
+
+
+def _format_decimal(value: Decimal) -> str:
+    if not value.is_finite():
+        return typed_text(float(value))
+    whole, _, fraction = format(value, "f").partition(".")
+    fraction = fraction.rstrip("0")
+    if len(fraction) == 3:
+        fraction += "0"  # 1.234 could be read as 1234
+    return f"{whole}.{fraction}" if fraction else whole

@@ -1,0 +1,127 @@
+"""A read-only connection to a member's database, whose errors never show the password."""
+
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Self
+from urllib.parse import quote, quote_plus
+
+from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, make_url
+from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, SQLAlchemyError
+
+from fedbucket.files import private_scratch
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.tables.sql.session import SETUP, confine_duckdb, read_only_session
+
+_EXAMPLES = "such as postgresql+psycopg://USER@HOST/DATABASE or sqlite:///FILE"
+_SECRET_NAME = r"pwd|pass|secret|token|key"
+_SECRET_IN_OPTIONS = re.compile(rf"(?:{_SECRET_NAME})\w*\s*=\s*(?:\{{((?:[^}}]|\}}\}})*)\}}|([^;]*))", re.IGNORECASE)
+_CURSOR_EXCERPT = re.compile(r'(LINE 1: )(DECLARE "\w+" CURSOR FOR )(.*\n)( *)\^')
+_PASSWORD_REFUSED = re.compile(r"no password supplied|password authentication failed")
+
+
+@dataclass(frozen=True)
+class Database:
+    """The address of a database, with its credentials."""
+
+    url: URL = field(repr=False)
+
+    @classmethod
+    def from_url(cls, text: str, password: str | None = None) -> Self:
+        """Return the database of a SQLAlchemy URL; raises FedbucketError, which never quotes the URL.
+
+        Args:
+            password: replaces the URL's own, and needs no escaping. A plain database file ignores it.
+        """
+        try:
+            url = make_url(text.strip())
+        except (ArgumentError, ValueError):
+            raise FedbucketError(f"expected a database URL, {_EXAMPLES}; give the password separately") from None
+        after_user = text.partition("://")[2].partition(":")[2]
+        if url.password is not None and after_user.count("@") > 1:  # the rest of the password would become the host
+            raise FedbucketError("the database URL has an @ after its password: write it as %40")
+        if url.drivername == "postgres":  # libpq accepts this spelling, and hosted databases hand it out
+            url = url.set(drivername="postgresql+psycopg")
+        is_plain_file = url.drivername in ("sqlite", "sqlite+pysqlite", "duckdb")
+        return cls(url.set(password=password) if password and not is_plain_file else url)
+
+    @property
+    def lacks_password(self) -> bool:
+        """Whether the URL names a user, but no password."""
+        return self.url.username is not None and self.url.password is None
+
+    @property
+    def has_read_only_transactions(self) -> bool:
+        """Whether the database can be told to refuse writes. Otherwise they are only rolled back."""
+        return self.url.get_backend_name() in SETUP
+
+    @contextmanager
+    def connect(self) -> Iterator[Connection]:
+        """Yield a read-only connection, whose transaction is always rolled back.
+
+        Raises:
+            FedbucketError: the driver is missing, or the database reports an error, also inside the block.
+        """
+        engine, stage = self._create_engine(), "cannot connect to the database"
+        try:
+            with ExitStack() as folders, engine.connect() as connection, read_only_session(connection):
+                if connection.dialect.name == "duckdb":
+                    confine_duckdb(connection, folders.enter_context(private_scratch()))
+                stage = "the query failed"
+                yield connection
+        except SQLAlchemyError as error:
+            cause = error.orig if isinstance(error, DBAPIError) else error
+            raise FedbucketError(f"{stage}: {_clarify(self._redact(cause))}") from None
+        except (TypeError, ValueError, OverflowError) as error:  # a driver's answer to an unknown option or value
+            raise FedbucketError(f"{stage}: {self._redact(error)}") from None
+        finally:
+            engine.dispose()
+
+    def _create_engine(self) -> Engine:
+        name = self.url.database or ""
+        if self.url.get_backend_name() == "sqlite" and "uri" not in self.url.query and not Path(name).is_file():
+            raise FedbucketError(f"{name!r}: no such SQLite file. An absolute path follows four slashes: sqlite:////…")
+        is_duckdb_file = self.url.get_backend_name() == "duckdb" and name and not name.startswith(":memory:")
+        options = {"read_only": True} if is_duckdb_file else {}
+        try:
+            return create_engine(self.url, poolclass=NullPool, connect_args=options)
+        except NoSuchModuleError:
+            raise FedbucketError(
+                f"no driver for {self.url.drivername}:// is installed; expected a database URL, {_EXAMPLES}"
+            ) from None
+        except ImportError as error:
+            remedy = "pip install 'psycopg[binary]'" if error.name == "psycopg" else "install it with pip"
+            raise FedbucketError(f"the database driver is missing ({self._redact(error)}): {remedy}") from None
+        except (SQLAlchemyError, TypeError, ValueError) as error:
+            raise FedbucketError(f"the database URL is invalid: {self._redact(error)}") from None
+
+    def _redact(self, error: BaseException | None) -> str:
+        text = str(error).strip()
+        spellings = {each for secret in self._list_secrets() for each in (secret, quote(secret), quote_plus(secret))}
+        for secret in sorted(spellings - {""}, key=len, reverse=True):
+            text = text.replace(secret, "***")
+        return text
+
+    def _list_secrets(self) -> Iterator[str]:
+        """Yield the password, and those among the URL's options, also inside an ODBC connection string."""
+        yield self.url.password or ""
+        for name, values in self.url.normalized_query.items():
+            for value in values:
+                if re.search(_SECRET_NAME, name, re.IGNORECASE):
+                    yield value
+                for match in _SECRET_IN_OPTIONS.finditer(value):
+                    yield match[1] or match[2] or ""
+
+
+def _clarify(message: str) -> str:
+    """Return PostgreSQL's error with a remedy for a refused password, and without the cursor around the query."""
+    if _PASSWORD_REFUSED.search(message):
+        return f"{message}\nCheck the user in the URL, and set FEDBUCKET_DATABASE_PASSWORD to its password"
+    return _CURSOR_EXCERPT.sub(_remove_cursor, message)
+
+
+def _remove_cursor(match: re.Match[str]) -> str:
+    label, cursor, excerpt, indent = match.groups()
+    return f"{label}{excerpt}{indent[len(cursor) :]}^"

@@ -1,0 +1,137 @@
+"""Stream a query's result into one Parquet file, which is published only when it is complete."""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import parquet
+from sqlalchemy import Connection, CursorResult
+from sqlalchemy.exc import OperationalError
+
+from fedbucket.files import private_scratch, replacing
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.stores.cloud import CloudStore
+from fedbucket.protocol.stores.urls import in_bucket
+from fedbucket.tables.formats.provenance import QUERY_KEY
+from fedbucket.tables.sql.columns import RowConverter
+from fedbucket.tables.sql.database import Database
+from fedbucket.tables.sql.privileges import warn_of_privileges
+from fedbucket.tables.sql.query import Query
+from fedbucket.tables.sql.session import read_quoting, read_warnings
+from fedbucket.tables.sql.special_values import keep_unreadable_times
+from fedbucket.tables.sql.statements import require_one_query
+
+_FIRST_ROWS = 16  # of the first batch, whose size in bytes is unknown
+_BATCH_BYTES = 2**19  # in Arrow; as Python objects, the same rows take up to twenty times as much
+_GROUP_BYTES = 2**24  # of a row group, which a reader decodes at once
+
+
+@dataclass(frozen=True)
+class Extract:
+    """The size of a written table, and what its user should check."""
+
+    rows: int
+    columns: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+
+
+def extract_table(
+    database: Database, query: Query, out: str, on_rows: Callable[[int], None] = lambda rows: None
+) -> Extract:
+    """Run a query, and write its result to `out`. After any failure, an earlier file there is unchanged.
+
+    Args:
+        out: the path of a Parquet file, or its URL in a cloud bucket.
+        on_rows: called after each batch with the number of rows so far.
+
+    Raises:
+        FedbucketError: the text is not one query, or the database, the query or the bucket failed.
+
+    Example:
+        extract_table(Database.from_url("sqlite:///omop.db"), read_query(Path("cohort.sql")), "cohort.parquet")
+    """
+    with _publishing(out) as draft, database.connect() as connection:
+        require_one_query(query.text, connection.dialect.name, read_quoting(connection))
+        keep_unreadable_times(connection)
+        if connection.dialect.name == "sqlite":
+            _check_quoted_names(connection, query)
+        options = {"stream_results": True, "no_parameters": True}
+        with connection.exec_driver_sql(query.text, execution_options=options) as result:
+            if not result.returns_rows:
+                raise FedbucketError("the query returns no table: expected one SELECT statement")
+            converter = RowConverter(connection.dialect.name, result.cursor.description)
+            schema = converter.schema.with_metadata({QUERY_KEY: query.sha256})
+            rows = _write_batches(draft, schema, _fetch_batches(result, converter), on_rows)
+        warnings = read_warnings(connection)
+        warnings += warn_of_privileges(connection)
+    warnings += [
+        f"column {name!r}: {count:,} of {rows:,} values are infinite or invalid dates, and were written as missing"
+        for name, count in converter.dropped.items()
+        if count
+    ]
+    warnings += [
+        f"column {name!r}: intervals were written as days. If they have months or years, as from age(), a year may "
+        "have counted as 360 days: subtract the dates instead"
+        for name in sorted(converter.long_intervals)
+    ]
+    return Extract(rows, tuple(schema.names), tuple(warnings))
+
+
+def _check_quoted_names(connection: Connection, query: Query) -> None:
+    """Raise FedbucketError for an unknown column in double quotes, which SQLite would silently read as a text."""
+    strict = query.quote_with_backticks()
+    if strict == query.text:
+        return
+    try:
+        connection.exec_driver_sql(f"EXPLAIN {strict}", execution_options={"no_parameters": True}).close()
+    except OperationalError as error:  # the query itself then reports any other fault, in its own spelling
+        if "no such column" in str(error.orig):
+            advice = "Correct the name, or put a text in single quotes"
+            raise FedbucketError(f"the query failed: {error.orig}. {advice}") from None
+
+
+def _fetch_batches(result: CursorResult[Any], converter: RowConverter) -> Iterator[Any]:
+    size = _FIRST_ROWS
+    while rows := result.fetchmany(size):
+        batch = converter.convert(rows)
+        size = max(1, min(2 * size, _BATCH_BYTES * len(rows) // batch.nbytes))
+        yield batch
+
+
+def _write_batches(path: Path, schema: Any, batches: Iterator[Any], on_rows: Callable[[int], None]) -> int:
+    rows, group = 0, []
+    with parquet.ParquetWriter(path, schema) as writer:
+        for batch in batches:
+            group.append(batch)
+            rows += len(batch)
+            on_rows(rows)
+            if sum(each.nbytes for each in group) >= _GROUP_BYTES:
+                writer.write_table(pa.Table.from_batches(group))
+                group = []
+        if group:
+            writer.write_table(pa.Table.from_batches(group))
+    return rows
+
+
+@contextmanager
+def _publishing(out: str) -> Iterator[Path]:
+    """Yield a temporary file, which takes the place of `out` if the block ends without an error."""
+    location = in_bucket(out)
+    if location is None:
+        Path(out).parent.mkdir(parents=True, exist_ok=True)
+        with replacing(Path(out), is_private=not Path(out).exists()) as draft:
+            yield draft
+            with draft.open("rb") as file:
+                os.fsync(file.fileno())
+        return
+    store = open_store(location[0])
+    assert isinstance(store, CloudStore), "`in_bucket` finds only cloud buckets"
+    with private_scratch() as folder:
+        draft = folder / "extract.parquet"
+        yield draft
+        store.with_any_names().upload_data(location[1], draft)

@@ -1,0 +1,67 @@
+"""A member's SQL file. It is sent as it is written: there are no parameters, and nothing of a study reaches it."""
+
+import codecs
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.errors import FedbucketError
+
+_COMMENT_OR_QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|"[^"]*"|`[^`]*`""", re.DOTALL)
+_SQLITE_QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|`[^`]*`|\[[^\]]*\]|"(?P<name>(?:[^"]|"")*)\"""", re.DOTALL)
+_PARENTHESES = re.compile(r"\([^()]*\)")
+_ROW_LIMIT = re.compile(r"\b(limit|offset|top|fetch\s+(?:first|next))\b\s*(?:\d|#|rows?\b)", re.IGNORECASE)
+_SAMPLE = re.compile(r"\b(tablesample|using\s+sample)\b(?![\s\d.%(]*(?:percent[\s(]*)?bernoulli)", re.IGNORECASE)
+
+
+@dataclass(frozen=True)
+class Query:
+    """One SQL statement, with Unix line endings."""
+
+    text: str
+
+    @property
+    def sha256(self) -> str:
+        """The digest that an approval binds. The file's encoding and line endings do not change it."""
+        return sha256(self.text.encode())
+
+    def find_row_limit(self) -> str | None:
+        """Return the keyword by which the outermost query limits its rows, or any part samples them; None if none does.
+
+        A Bernoulli sample does not count, because it draws each row independently.
+        """
+        outer, replaced = _COMMENT_OR_QUOTED.sub(" ", self.text), 1
+        sample = _SAMPLE.search(outer)
+        while replaced:
+            outer, replaced = _PARENTHESES.subn(" # ", outer)
+        match = _ROW_LIMIT.search(outer) or sample
+        return match[1].upper() if match else None
+
+    def quote_with_backticks(self) -> str:
+        """Return the text with backticks in place of double quotes, which SQLite then reads only as names."""
+        return _SQLITE_QUOTED.sub(_requote, self.text)
+
+
+def _requote(match: re.Match[str]) -> str:
+    if match["name"] is None:
+        return match[0]
+    name = match["name"].replace('""', '"').replace("`", "``")
+    return f"`{name}`"
+
+
+def read_query(path: Path) -> Query:
+    """Return the query in a file of UTF-8, or of UTF-16 with a byte order mark; raises FedbucketError."""
+    data = path.read_bytes()
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    try:
+        text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise FedbucketError(f"{path}, line {line}: expected SQL in UTF-8: save the file in that encoding") from None
+    if "\0" in text:
+        raise FedbucketError(f"{path}: expected SQL in UTF-8, got a NUL character: save the file in that encoding")
+    text = re.sub(r"\r\n?", "\n", text).strip().rstrip(";").rstrip()
+    if not _COMMENT_OR_QUOTED.sub("", text).strip():
+        raise FedbucketError(f"{path}: expected one SELECT statement, got none")
+    return Query(text)

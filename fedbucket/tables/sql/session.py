@@ -1,0 +1,93 @@
+"""Each database's session: read-only, without silent limits, and with values that do not depend on the host."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import SQLAlchemyError
+
+from fedbucket.protocol.errors import FedbucketError
+
+MYSQL_DIALECTS = ("mysql", "mariadb")
+_MYSQL = (
+    "SET SESSION TRANSACTION READ ONLY",  # TRUNCATE and DROP would end a single read-only transaction, and succeed
+    "SET time_zone = '+00:00', sql_select_limit = 18446744073709551615, group_concat_max_len = 1073741824",
+    "SET max_error_count = 65535, sql_notes = 0",
+    "START TRANSACTION READ ONLY",
+)
+SETUP: Mapping[str, tuple[str, ...]] = {
+    "postgresql": (
+        # Committed, so that it outlasts a rollback, and in one message, so that a pooler keeps the same connection.
+        "SET default_transaction_read_only = on; COMMIT; BEGIN READ ONLY",
+        "SET LOCAL TimeZone = 'UTC'",
+        "SET LOCAL DateStyle = 'ISO'",
+        "SET LOCAL IntervalStyle = 'postgres'",
+        "SET LOCAL extra_float_digits = 3",
+        "SET LOCAL cursor_tuple_fraction = 1",  # plan for all rows, and not for the first ones
+    ),
+    "sqlite": ("PRAGMA query_only = ON",),
+    "mysql": _MYSQL,
+    "mariadb": _MYSQL,
+    "duckdb": ("SET TimeZone = 'UTC'", "SET Calendar = 'gregorian'"),  # its file is opened read-only
+    "oracle": ("SET TRANSACTION READ ONLY",),
+}
+"""The first statements of a session, for each dialect that can refuse writes."""
+
+# The warnings of MySQL and MariaDB for a cut GROUP_CONCAT, a value beyond max_allowed_packet, and missing rows.
+_INCOMPLETE = {1260, 1301, 1931}
+
+
+@contextmanager
+def read_only_session(connection: Connection) -> Iterator[None]:
+    """Apply `SETUP` for the duration of the block."""
+    for statement in SETUP.get(connection.dialect.name, ()):
+        connection.exec_driver_sql(statement)
+    try:
+        yield
+    finally:
+        if connection.dialect.name == "postgresql":  # a pooler hands the connection to another program next
+            with suppress(SQLAlchemyError):
+                connection.exec_driver_sql("ROLLBACK; RESET default_transaction_read_only")
+
+
+def confine_duckdb(connection: Connection, scratch: Path) -> None:
+    """Let DuckDB spill rows only into `scratch`, instead of beside its file, and download no extension."""
+    quoted = str(scratch).replace("'", "''")
+    for setting in (f"temp_directory = '{quoted}'", "autoinstall_known_extensions = false"):
+        connection.exec_driver_sql(f"SET {setting}", execution_options={"no_parameters": True})
+
+
+def read_quoting(connection: Connection) -> dict[str, list[str]]:
+    """Return the tokenizer's settings for a session that reads backslashes or double quotes in an unusual way."""
+    quoting: dict[str, list[str]] = {}
+    if connection.dialect.name == "postgresql":
+        if connection.exec_driver_sql("SHOW standard_conforming_strings").scalar() == "off":
+            quoting["STRING_ESCAPES"] = ["'", "\\"]
+    elif connection.dialect.name in MYSQL_DIALECTS:
+        modes = str(connection.exec_driver_sql("SELECT @@sql_mode").scalar())
+        if "NO_BACKSLASH_ESCAPES" in modes:
+            quoting["STRING_ESCAPES"] = ["'", '"']
+        if "ANSI_QUOTES" in modes:
+            quoting |= {"QUOTES": ["'"], "IDENTIFIERS": ["`", '"']}
+    return quoting
+
+
+def read_warnings(connection: Connection) -> list[str]:
+    """Return the first warning of each kind about the last query; raises FedbucketError if its result was cut short.
+
+    MySQL and MariaDB only warn where other databases fail.
+    """
+    if connection.dialect.name not in MYSQL_DIALECTS:
+        return []
+    listed = connection.exec_driver_sql("SHOW WARNINGS").all()
+    messages = {code: message for _, code, message in reversed(listed)}
+    for code in messages.keys() & _INCOMPLETE:
+        raise FedbucketError(
+            f"the database cut the result short: {messages[code]}\nRaise that limit on the server, or end the URL with "
+            "?init_command=SET+NAME=VALUE"
+        )
+    warnings = [f"the database reports: {message}" for message in messages.values()]
+    if connection.exec_driver_sql("SELECT @@warning_count").scalar_one() > len(listed):
+        warnings.append("the database dropped further warnings, so the result may be incomplete: fix these first")
+    return warnings

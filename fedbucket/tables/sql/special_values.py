@@ -1,0 +1,115 @@
+"""Values that a driver would fail on or misread: infinite and zero dates, and MySQL's bit columns."""
+
+import re
+from collections.abc import Callable, Sequence
+from datetime import date, datetime
+from functools import partial
+from typing import Any
+
+import numpy as np
+from sqlalchemy import Connection
+
+from fedbucket.tables.sql.session import MYSQL_DIALECTS
+
+_POSTGRESQL_TEMPORAL = (1082, 1083, 1114, 1184, 1186, 1266)  # date, time, timestamp, timestamptz, interval, timetz
+_INFINITE = ("infinity", "-infinity")
+_MYSQL_DATES, _MYSQL_BIT = (7, 10, 12, 14), 16  # the protocol's codes of TIMESTAMP, DATE, DATETIME, NEWDATE and BIT
+_BEYOND_PYTHON = re.compile(r"-?infinity|24:00:00.*|\d{5,}-.*|.* BC")
+
+
+def choose_cleaner(dialect: str, column: Sequence[Any]) -> Callable[[Any], Any] | None:
+    """Return the function that corrects each cell of a column with this PEP 249 description, if it needs one."""
+    type_code = column[1]
+    if dialect == "postgresql" and type_code in _POSTGRESQL_TEMPORAL:
+        return _drop_infinite
+    if dialect in MYSQL_DIALECTS and type_code in _MYSQL_DATES:
+        return _drop_invalid_date
+    if dialect in MYSQL_DIALECTS and type_code == _MYSQL_BIT:
+        return partial(_read_bits, column[3] or 64)
+    if dialect == "duckdb" and str(type_code).upper().startswith(("DATE", "TIMESTAMP")):
+        return _drop_extreme_date
+    if dialect == "duckdb" and str(type_code) == "FLOAT":
+        return _shorten_float32
+    return None
+
+
+def is_calendar_interval(dialect: str, column: Sequence[Any]) -> bool:
+    """Return whether a column's intervals can have months and years, which its driver converts to days."""
+    return (dialect, str(column[1])) in (("postgresql", "1186"), ("duckdb", "INTERVAL"))
+
+
+def _shorten_float32(value: float | None) -> float | None:
+    """Return 0.1 for 0.10000000149, as the database shows it."""
+    return None if value is None else float(str(np.float32(value)))
+
+
+def _drop_infinite(value: Any) -> Any:
+    return None if isinstance(value, str) and value in _INFINITE else value
+
+
+def _drop_invalid_date(value: Any) -> Any:
+    """Drivers return a date such as 0000-00-00 or 1980-00-00 as text."""
+    return value if isinstance(value, date) else None
+
+
+def _read_bits(width: int, value: Any) -> Any:
+    """MariaDB sends a stored BIT as bytes, and a computed one, such as MAX(flag), as digits under the same type."""
+    if not isinstance(value, bytes):
+        return value
+    stored = int.from_bytes(value, "big")
+    if not value.isdigit():
+        return stored
+    if stored < 2**width and len(value) == (width + 7) // 8:
+        raise ValueError(
+            f"the driver cannot tell a stored BIT({width}) from a computed one, which needs CAST(… AS UNSIGNED)"
+        )
+    return int(value)
+
+
+def _drop_extreme_date(value: Any) -> Any:
+    """DuckDB's driver returns ±infinity as Python's first and last date."""
+    return None if value in (date.min, date.max, datetime.min, datetime.max) else value
+
+
+def keep_unreadable_times(connection: Connection) -> None:
+    """Make PostgreSQL's drivers return the text of a date or time that Python cannot hold.
+
+    Otherwise psycopg fails without naming the column, and psycopg2 returns another date.
+    """
+    if connection.dialect.name != "postgresql":
+        return
+    register = {"psycopg": _register_with_psycopg, "psycopg2": _register_with_psycopg2}.get(connection.dialect.driver)
+    if register is not None:
+        for oid in _POSTGRESQL_TEMPORAL:
+            register(connection.connection.driver_connection, oid)
+
+
+def _register_with_psycopg(connection: Any, oid: int) -> None:
+    from psycopg import DataError, adapt, pq
+
+    standard = connection.adapters.get_loader(oid, pq.Format.TEXT)(oid, connection)
+
+    class TolerantLoader(adapt.Loader):
+        def load(self, data: Any) -> Any:
+            if data[-1:] == b"y" and bytes(data).decode() in _INFINITE:  # an infinite interval would be read as zero
+                return bytes(data).decode()
+            try:
+                return standard.load(data)
+            except DataError:
+                return bytes(data).decode()
+
+    connection.adapters.register_loader(oid, TolerantLoader)
+
+
+def _register_with_psycopg2(connection: Any, oid: int) -> None:
+    from psycopg2 import extensions
+
+    cast = partial(_cast_tolerantly, extensions.string_types[oid])
+    extensions.register_type(extensions.new_type((oid,), "TOLERANT", cast), connection)
+
+
+def _cast_tolerantly(standard: Any, text: str | None, cursor: Any) -> Any:
+    is_one_day = text == "24:00:00" and standard.name == "INTERVAL"
+    if text is None or (_BEYOND_PYTHON.fullmatch(text) and not is_one_day):
+        return text
+    return standard(text, cursor)

@@ -1,0 +1,227 @@
+"""Refuse any SQL but one query, before it is sent.
+
+The text is tokenized by SQLGlot, and not parsed, so that syntax which only the database knows keeps working. What a
+function does cannot be seen here, so the real protection is an account that may only read.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice, pairwise
+from typing import NoReturn
+
+from sqlglot import Dialect
+from sqlglot.errors import TokenError
+
+from fedbucket.protocol.errors import FedbucketError
+
+_SQLGLOT_NAMES = {"postgresql": "postgres", "mariadb": "mysql", "mssql": "tsql", "awsathena": "trino"}
+_QUERIES = {"SELECT", "WITH", "VALUES", "TABLE"}
+_DUCKDB_QUERIES = {"FROM", "PIVOT", "UNPIVOT"}
+_WRITES = {"INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE"}
+_SET_OPERATORS = {"UNION", "ALL", "EXCEPT", "INTERSECT"}
+_DESCRIPTIONS = {"DESCRIBE", "DESC", "SHOW", "SUMMARIZE"}  # DuckDB takes them as subqueries
+_SUBQUERIES = _QUERIES | _DUCKDB_QUERIES | _DESCRIPTIONS | {"PIVOT_WIDER", "PIVOT_LONGER"}
+_BEFORE_STATEMENT = {"", ";", "("}
+_BEFORE_NAME = {".", "@", "AS", ",", "WITH", "RECURSIVE"}
+# These change the session, write a file, or run a statement that this check cannot read.
+_REFUSED_FUNCTIONS = {
+    "SET_CONFIG",
+    "LO_EXPORT",
+    "PG_FILE_WRITE",
+    "DBLINK_EXEC",
+    "ENABLE_LOGGING",
+    "ENABLE_PROFILING",
+    "CREATE_EXTERNAL_RESOURCE",
+    "DESTROY_EXTERNAL_RESOURCE",
+    "JSON_EXECUTE_SERIALIZED_SQL",
+    "POSTGRES_EXECUTE",
+    "MYSQL_EXECUTE",
+}
+# SQL Server needs no semicolon between statements. These words start one, and are reserved, so they name no column.
+_TSQL_STATEMENTS = re.compile(
+    "ALTER|BACKUP|BEGIN|CHECKPOINT|COMMIT|CREATE|DBCC|DECLARE|DELETE|DENY|DROP|EXEC|EXECUTE|GRANT|IF|INSERT|KILL|"
+    "RECONFIGURE|RESTORE|REVOKE|ROLLBACK|SET|SHUTDOWN|TRIGGER|TRUNCATE|UPDATE|UPDATETEXT|WHILE|WRITETEXT"
+)
+_PLAIN_STRING = re.compile(r"'(?P<quotes>.*)'|\$\$(?P<dollars>.+)\$\$", re.DOTALL)
+_DUCKDB_SPACES = re.compile(r"[\u200b-\u200f\u2060\ufeff]")  # invisible; SQLGlot takes them for letters
+_EXECUTABLE_COMMENT = re.compile(r"/\*M?!")
+_ATTACHED_NUMBER = re.compile(r"^\d[\d.]*(?:E[+-]?\d+)?(?=[A-Z])")  # servers read `1.0INTO` as two tokens
+
+
+@dataclass(frozen=True)
+class _Word:
+    """A token in upper case, with any quotes, so that neither a string nor a quoted name equals a keyword."""
+
+    text: str
+    previous: str
+    line: int
+    depth: int  # of parentheses; both of a pair count as outside it
+
+
+def require_one_query(text: str, backend: str, quoting: Mapping[str, list[str]]) -> None:
+    """Raise FedbucketError unless the text is one statement that only reads.
+
+    Args:
+        backend: SQLAlchemy's name of the database.
+        quoting: the settings of the tokenizer in which the session differs from its database's default.
+
+    Example:
+        `require_one_query("SELECT 1; COMMIT", "postgresql", {})` raises an error that names COMMIT and its line.
+    """
+    words = [word for word in _tokenize(text, backend, quoting) if word.text != ";"]
+    if not words:
+        raise FedbucketError("expected one SELECT statement, got none")
+    for word in words[1:]:
+        if word.previous == ";":
+            _refuse(word.line, f"a second statement ({word.text[:30]})")
+    queries = _QUERIES | _DUCKDB_QUERIES if backend == "duckdb" else _QUERIES
+    first = next((word for word in words if word.text != "("), words[0])
+    if first.text not in queries:
+        _refuse(first.line, first.text[:30])
+    for word in (*_find_writes(words, queries, backend), *_find_output_files(words), *_find_refused_calls(words)):
+        _refuse(word.line, word.text)
+    for word in _list_statements_in_withs(words):
+        if word.text not in _SUBQUERIES:
+            _refuse(word.line, word.text[:30])
+    if backend == "duckdb":
+        for inner in _list_quoted_queries(words):
+            require_one_query(inner, backend, quoting)
+    if backend == "mssql":
+        for word in _find_tsql_statements(words):
+            _refuse(word.line, f"a second statement ({word.text})")
+
+
+def _refuse(line: int, found: str) -> NoReturn:
+    raise FedbucketError(
+        f"line {line} of the query: expected one SELECT statement that only reads, got {found}. The query was not "
+        "sent. Remove that part, and write intermediate tables as WITH name AS (SELECT …)"
+    )
+
+
+def _tokenize(text: str, backend: str, quoting: Mapping[str, list[str]]) -> Iterator[_Word]:
+    name = _SQLGLOT_NAMES.get(backend, backend)
+    dialect = Dialect.get(name) or Dialect
+    # With COMMANDS, the rest of a statement that SQLGlot cannot parse would become one token.
+    tokenizer = type("SessionTokenizer", (dialect.tokenizer_class,), {"COMMANDS": set(), **quoting})
+    if backend == "duckdb":
+        text = _DUCKDB_SPACES.sub(" ", text)
+    text += "\n;"  # so that every comment precedes a token
+    try:
+        tokens = tokenizer(dialect=dialect()).tokenize(text)
+    except TokenError as error:
+        raise FedbucketError(
+            f"the query was not sent: check that its quotes and comments are closed ({error})"
+        ) from None
+    previous, depth, end = "", 0, 0
+    for token in tokens:
+        comment = _EXECUTABLE_COMMENT.search(text, end, token.start)
+        if comment and name == "mysql":
+            _refuse(text.count("\n", 0, comment.start()) + 1, f"a comment that the server executes ({comment[0]})")
+        end = token.end + 1
+        word = text[token.start : end].upper()
+        number = _ATTACHED_NUMBER.match(word)
+        if number:
+            yield _Word(number[0], previous, token.line, depth)
+            previous = number[0]
+            word = word[number.end() :]
+        if word == ")":
+            depth -= 1
+        yield _Word(word, previous, token.line, depth)
+        if word == "(":
+            depth += 1
+        previous = word
+
+
+def _find_writes(words: Sequence[_Word], queries: set[str], backend: str) -> Iterator[_Word]:
+    """Yield the keywords by which a statement writes although it starts like a query.
+
+    Their place decides, since UPDATE can also name a column, and REPLACE a function.
+    """
+    open_withs: set[int] = set()  # the depths of WITH clauses whose main statement has not started
+    for index, word in enumerate(words):
+        is_name = word.previous in _BEFORE_NAME
+        if word.text == "WITH" and word.previous in _BEFORE_STATEMENT:
+            open_withs.add(word.depth)
+        elif word.text == ")":
+            open_withs.discard(word.depth + 1)
+        elif is_name:
+            continue
+        elif word.text in queries or word.text == "ORDER BY":
+            open_withs.discard(word.depth)
+        elif word.text == "INTO" and backend != "duckdb":  # which has UNPIVOT … INTO, and no SELECT … INTO
+            yield word
+        elif word.text in _WRITES:
+            starts_body = word.previous == "(" and words[index - 1].previous in ("AS", "MATERIALIZED", "TABLE")
+            if starts_body or word.depth in open_withs:
+                yield word
+
+
+def _find_output_files(words: Sequence[_Word]) -> Iterator[_Word]:
+    """Yield MySQL's INTO before a file, whatever is attached to it: the server splits more tokens than SQLGlot."""
+    for word, following in pairwise(words):
+        if word.text.endswith("INTO") and following.text in ("OUTFILE", "DUMPFILE"):
+            yield word
+
+
+def _find_refused_calls(words: Sequence[_Word]) -> Iterator[_Word]:
+    """Yield the calls of `_REFUSED_FUNCTIONS`, and of functions whose names are written with escapes, as U&"…"."""
+    for word, following in pairwise(words):
+        is_escaped = (word.previous + word.text).startswith('&"') or word.text.startswith('U&"')  # by version
+        is_refused = is_escaped or word.text.strip('"`') in _REFUSED_FUNCTIONS
+        if is_refused and following.text in ("(", "UESCAPE"):
+            yield word
+
+
+def _list_statements_in_withs(words: Sequence[_Word]) -> Iterator[_Word]:
+    """Yield the first word of each statement that a WITH clause names or precedes."""
+    for index, word in enumerate(words):
+        if word.text == "WITH" and word.previous in _BEFORE_STATEMENT | _DESCRIPTIONS:
+            for start in _locate_statements(words, index):
+                yield next((each for each in islice(words, start, None) if each.text != "("), words[start])
+
+
+def _locate_statements(words: Sequence[_Word], start: int) -> Iterator[int]:
+    """Yield the position of each body of the WITH clause at `start`, and then that of its main statement."""
+    depth = words[start].depth
+    follows_body = False
+    for index in range(start + 1, len(words)):
+        word = words[index]
+        if word.depth < depth:
+            return
+        if word.depth > depth or word.text == ")":
+            continue
+        if follows_body:
+            is_main = word.text not in (",", "SEARCH", "CYCLE")
+        else:
+            is_main = word.text in _QUERIES and word.previous not in _BEFORE_NAME
+        if is_main:
+            yield index
+            return
+        follows_body = word.text == "(" and word.previous in ("AS", "MATERIALIZED")
+        if follows_body:
+            yield index
+
+
+def _list_quoted_queries(words: Sequence[_Word]) -> Iterator[str]:
+    """Yield the SQL that DuckDB's query() would run; raises FedbucketError unless it is one plain string."""
+    for index, (word, following) in enumerate(pairwise(words)):
+        if word.text.strip('"') != "QUERY" or following.text != "(" or word.previous in ("AS", ")"):
+            continue
+        rest = words[index + 2 :]
+        end = next((place for place, each in enumerate(rest) if each.depth <= word.depth), len(rest))
+        arguments = [each.text for each in rest[:end]]
+        after = [each.text for each in rest[end + 1 : end + 3]]
+        if after in (["AS", "("], ["AS", "NOT"]) or word.previous in ("WITH", "RECURSIVE"):
+            continue  # a WITH clause names its table "query"
+        string = _PLAIN_STRING.fullmatch(arguments[0]) if len(arguments) == 1 else None
+        if string is None:
+            _refuse(word.line, "query() of anything but one plain string")
+        yield string["dollars"] or string["quotes"].replace("''", "'")
+
+
+def _find_tsql_statements(words: Sequence[_Word]) -> Iterator[_Word]:
+    """Yield the words that start a further statement in SQL Server."""
+    yield from (word for word in words if _TSQL_STATEMENTS.fullmatch(word.text) and word.previous not in ("@", "#"))
+    selects = [word for word in words if word.text == "SELECT" and word.depth == 0]
+    yield from (word for word in selects[1:] if word.previous not in _SET_OPERATORS)

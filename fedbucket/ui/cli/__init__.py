@@ -1,0 +1,198 @@
+"""The command line. Each command has one module in a subpackage, and one row in `SUMMARIES`."""
+
+import atexit
+import gc
+import os
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from difflib import get_close_matches
+from importlib import import_module
+from importlib.util import find_spec
+
+import click
+from click.shell_completion import CompletionItem
+
+from fedbucket._version import __version__
+from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
+from fedbucket.ui.cli.signals import unwinding_on_signals
+
+SUMMARIES: Mapping[str, Mapping[str, str]] = {
+    "Set up a federation and run it on this machine": {
+        "new": "Create a study: a prediction, regression, survival analysis or validation.",
+        "settings": "Print the full settings and their SHA-256.",
+        "statistics": "Compute histograms, ranges and a baseline table.",
+        "run": "Run a federation and all its clients on this machine.",
+        "emulate": "Run a federation in a local cloud, and print each event.",
+        "bridge flower": "Wrap a Flower ClientApp as a task.",
+    },
+    "Use the results": {
+        "predict": "Score the rows of a table with a trained table model.",
+        "report": "Write the HTML report of a run.",
+        "compare": "Compare the settings, results and ε of several runs.",
+        "export": "Export results for a paper or a tracker, or the model.",
+        "verify": "Recompute every round and compare the models.",
+    },
+    "Coordinate a federation (parent)": {
+        "invite": "Create a consortium and write its invitation.",
+        "admit": "Admit members to a consortium, or remove them.",
+        "sheet": "Write the approval sheet of a draft, for an ethics board.",
+        "start": "Start a federation, or propose a study to a consortium.",
+        "status": "Show who has approved or answered, and who holds up the round.",
+        "watch": "Follow clients, metrics and ε until the run ends.",
+        "studies": "List federations and studies with their state and result.",
+        "stop": "End a running federation early.",
+        "parent run": "Run the aggregator without cloud functions.",
+        "prune": "Delete the updates of closed rounds, and a consortium's old heartbeats.",
+    },
+    "Take part in a federation (client)": {
+        "join": "Join a consortium and write your card.",
+        "extract": "Make a table from your own database.",
+        "offer": "Offer a further table to a consortium, or list your tables.",
+        "check": "Check your data and the task before training.",
+        "console": "Propose, approve, follow and use studies in a browser.",
+        "approve": "Review a consortium's study, and approve or decline it.",
+        "withdraw": "Leave a study that you approved.",
+        "keygen": "Generate a client's key for secure aggregation.",
+        "client run": "Take part in all agreed federations from this machine.",
+        "client fetch": "Wait for the next global model, and write it to a file.",
+        "client submit": "Upload the weights that your own code has trained.",
+        "client job": "Answer rounds as a container job, while a study progresses.",
+        "client evaluate": "Evaluate the global model on your held-out rows.",
+        "client personalize": "Adapt the global model to your own rows.",
+        "client prune": "Delete the client's copies of old updates, embeddings and checkpoints.",
+    },
+    "Manage differential privacy": {
+        "privacy open": "Create the privacy ledger of a data set.",
+        "privacy ledger": "Show the privacy budget spent and remaining.",
+        "privacy restore": "Charge the studies that a restored ledger has lost.",
+        "privacy calibrate": "Compute the noise needed for a given ε and δ.",
+        "privacy audit": "Test a privacy claim empirically.",
+    },
+    "Deploy to a cloud": {
+        "package": "Build the cloud functions as deployable zips.",
+        "doctor": "Diagnose a deployment.",
+        "cost": "Estimate the cloud cost of a round and of an idle month.",
+    },
+}
+"""The commands under each heading of `--help`, with the first line of their help, so that listing them imports none."""
+
+ROLES: Mapping[str, Mapping[str, str]] = {
+    role: {name: name.replace(" ", "_") for name in summaries} for role, summaries in SUMMARIES.items()
+}
+"""The commands under each heading of `--help`, each with the module of this package that defines it as `command`."""
+
+COMMANDS: Mapping[str, str] = {name: module for commands in ROLES.values() for name, module in commands.items()}
+
+GROUPS: Mapping[str, str] = {
+    "bridge": "Wrap code written for another framework as a task.",
+    "client": "Take part in federations as one client.",
+    "parent": "Coordinate federations without cloud functions.",
+    "privacy": "Manage privacy ledgers, calibrate noise and audit a mechanism.",
+}
+_COMMAND_FOLDERS = ("study", "output", "consortium", "client", "privacy", "operate")
+# A script under torchrun may still call the short commands, such as `client fetch`, from one of its ranks.
+_NOT_FOR_RANKS = ("run", "emulate", "statistics", "parent run", "client run", "client personalize")
+_EXIT_LIKE_CTRL_C = ("run", "emulate", "extract", "console")  # after SIGTERM and SIGHUP too
+_ELSEWHERE = "fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem for Linux (WSL)"
+
+
+class Commands(click.Group):
+    """The commands that begin with the same words.
+
+    Args:
+        before: these words, with a space after each; none for the program itself.
+    """
+
+    def __init__(self, before: str = "", **options: object) -> None:
+        super().__init__(**options)  # type: ignore[arg-type]
+        self._before = before
+
+    def list_commands(self, context: click.Context) -> list[str]:
+        """Return the next words, sorted."""
+        found = {name.removeprefix(self._before) for name in COMMANDS if name.startswith(self._before)}
+        return sorted({name.partition(" ")[0] for name in found})
+
+    def get_command(self, context: click.Context, name: str) -> click.Command | None:
+        """Return the command, or the group of commands, of that name."""
+        words = f"{self._before}{name}"
+        if words in GROUPS:
+            return Commands(f"{words} ", name=name, help=GROUPS[words])
+        if words not in COMMANDS:
+            return None
+        return load_command(words)
+
+    def resolve_command(
+        self, context: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Resolve the next word as click does, but suggest the nearest commands for an unknown one."""
+        name = args[0]
+        if not context.resilient_parsing and not name.startswith("-") and name not in self.list_commands(context):
+            nearest = " or ".join(f"`fedbucket {each}`" for each in find_nearest_commands(self._before, name))
+            context.fail(f"No such command {name!r}." + (f" Did you mean {nearest}?" if nearest else ""))
+        has_ranks = "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1"
+        if has_ranks and self._before + name in _NOT_FOR_RANKS:
+            raise click.ClickException(
+                f"every rank of torchrun would repeat `fedbucket {self._before}{name}`, so it was not started. Run it "
+                "without torchrun. Only `fedbucket client job` divides its work among ranks"
+            )
+        return super().resolve_command(context, args)
+
+    def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands by role, with summaries that wrap instead of being cut off."""
+        width = max(len(name) for name in COMMANDS if name.startswith(self._before)) - len(self._before)
+        for role, summaries in SUMMARIES.items():
+            rows = [
+                (name.removeprefix(self._before).ljust(width), summary)
+                for name, summary in summaries.items()
+                if name.startswith(self._before)
+            ]
+            if rows:
+                with formatter.section("Commands" if self._before else role):
+                    formatter.write_dl(rows)
+
+    def shell_complete(self, context: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Complete the next word or an option, without importing the commands."""
+        summaries = dict(GROUPS)
+        for commands in SUMMARIES.values():
+            summaries.update(commands)
+        names = [name for name in self.list_commands(context) if name.startswith(incomplete)]
+        words = [CompletionItem(name, help=summaries[self._before + name]) for name in names]
+        return words + click.Command.shell_complete(self, context, incomplete)
+
+
+def load_command(name: str) -> click.Command:
+    """Import the module of a command in `COMMANDS`, and return the command."""
+    candidates = [f"{__name__}.{folder}.{COMMANDS[name]}" for folder in _COMMAND_FOLDERS]
+    (module_name,) = [candidate for candidate in candidates if find_spec(candidate) is not None]
+    command: click.Command = import_module(module_name).command
+    return command
+
+
+def find_nearest_commands(before: str, typed: str) -> list[str]:
+    """Return the commands whose last word is closest to a mistyped one, preferring those of the group `before`."""
+    names = [*COMMANDS, *GROUPS]
+    closest = get_close_matches(typed.lower(), {name.rpartition(" ")[2] for name in names}, n=1, cutoff=0.65)
+    matches = [name for name in names if name.rpartition(" ")[2] in closest]
+    return [name for name in matches if name == before + closest[0]] or matches
+
+
+@click.group(cls=Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+@click.version_option(__version__)
+@click.pass_context
+def main(context: click.Context) -> None:
+    """Serverless federated learning with differential privacy.
+
+    Start with `fedbucket new NAME`, then `fedbucket run NAME/federation.toml`.
+    """
+    atexit.register(gc.freeze)  # or Python looks through all of torch once more before it ends
+    if sys.platform == "win32":
+        raise click.ClickException(_ELSEWHERE)
+    context.with_resource(unwinding_on_signals(context.invoked_subcommand in _EXIT_LIKE_CTRL_C))
+    _delete_abandoned_copies()
+    context.call_on_close(_delete_abandoned_copies)  # those of this command's own child processes
+
+
+def _delete_abandoned_copies() -> None:
+    with suppress(FileNotFoundError):  # a read-only container has no temporary folder
+        delete_abandoned(scratch_root())

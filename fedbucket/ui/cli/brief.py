@@ -1,0 +1,87 @@
+"""The brief output of `new` and `start`: a headline with a few fields, warnings, and the next step."""
+
+import shlex
+import textwrap
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
+
+import click
+
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.visible import visible
+
+WIDTH = 100  # columns
+_MOST_LINES = 3  # of the headline and of each field
+
+
+def echo_lines(lines: Iterable[str]) -> None:
+    """Print lines, with their invisible characters escaped."""
+    for line in lines:
+        click.echo(visible(line))
+
+
+def wrap(text: str, indent: str = "") -> list[str]:
+    """Return a text in lines that fit the width. No word is broken, so that names and digests can be copied."""
+    hanging = f"{indent}  "
+    return textwrap.wrap(
+        visible(text),
+        WIDTH,
+        initial_indent=indent,
+        subsequent_indent=hanging,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+
+
+def format_list(heading: str, items: Sequence[str]) -> Iterator[str]:
+    """Yield a heading and its indented items; nothing if there are none."""
+    if items:
+        yield from wrap(heading)
+    for item in items:
+        yield from wrap(item, "  ")
+
+
+def format_summary(headline: str, fields: Mapping[str, str]) -> Iterator[str]:
+    """Yield a headline and aligned fields, each cut off after a few lines."""
+    yield from _shorten(headline, "", "  ")
+    width = max(map(len, fields), default=0)
+    for name, value in fields.items():
+        prefix = f"  {name.ljust(width)}  "
+        yield from _shorten(value, prefix, " " * len(prefix))
+
+
+def format_command(prefix: str, words: Sequence[str]) -> list[str]:
+    """Return a shell command after a prefix such as "next: ", continued on further lines if it is long."""
+    parts = [shlex.quote(words[0])]
+    for before, word in pairwise(words):
+        if before.startswith("--"):  # a value stays with its flag
+            parts[-1] += f" {shlex.quote(word)}"
+        else:
+            parts.append(shlex.quote(word))
+    lines = [prefix + parts[0]]
+    for part in parts[1:]:
+        if len(f"{lines[-1]} {part} \\") > WIDTH:
+            lines[-1] += " \\"
+            lines.append(f"  {part}")
+        else:
+            lines[-1] += f" {part}"
+    return lines
+
+
+def format_notices(notices: Iterable[Notice]) -> Iterator[str]:
+    """Yield each notice, whole."""
+    for notice in notices:
+        yield from wrap(notice.line)
+        yield from notice.snippet_lines
+
+
+def _shorten(text: str, first: str, hanging: str) -> list[str]:
+    return textwrap.wrap(
+        visible(text),
+        WIDTH,
+        initial_indent=first,
+        subsequent_indent=hanging,
+        break_on_hyphens=False,
+        max_lines=_MOST_LINES,
+        placeholder=" …",
+    )

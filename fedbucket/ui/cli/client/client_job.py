@@ -1,0 +1,101 @@
+"""`fedbucket client job`: taking part as a job of a cloud."""
+
+import logging
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache, partial
+from pathlib import Path
+
+import click
+
+from fedbucket.deployment.runtime.client_side import job
+from fedbucket.deployment.runtime.job_polling import JobPolling
+from fedbucket.deployment.runtime.torchrun import Launch, find_launch, join_ranks, serve_rank_zero
+from fedbucket.learners.ranks import Ranks
+from fedbucket.protocol.endings import PAUSED
+from fedbucket.protocol.errors import FedbucketError, SettingsError, TrainingPaused
+from fedbucket.protocol.settings import client_from_environment
+from fedbucket.protocol.triggers import logs
+from fedbucket.protocol.triggers.dispatch import on_timer
+from fedbucket.tables.blocks.scratch import scratch_root, temporary_folder
+from fedbucket.ui.cli.signals import handle_signal
+from fedbucket.ui.cli.terminal import heed_sigterm, plain_errors
+
+log = logging.getLogger(__name__)
+
+
+@click.command(name="job")
+def command() -> None:
+    """Answer rounds as a container job, while a study progresses.
+
+    This is the image's entry point. FEDBUCKET_CLIENT holds the text of a client.toml, and the task is in the working
+    directory. Logs have the format of the cloud functions. Exits with 0, with 75 if SIGTERM paused training at a
+    checkpoint, or with 1 if anything failed. A failing study does not hold up the others.
+
+    FEDBUCKET_POLL_SECONDS limits the polling. Its default is 1800 in a cloud's job, and elsewhere 0, for one poll.
+
+    Under torchrun, the ranks divide the examples of private PyTorch rounds. Rank 0 alone adds noise, charges and
+    uploads, and computes all other studies.
+    """
+    logs.log_as_json()
+    with plain_errors():
+        launch = find_launch(os.environ)
+    if launch is None:
+        _answer_rounds(heed_sigterm())
+    else:
+        _run_rank(launch)
+
+
+def _run_rank(launch: Launch) -> None:
+    try:
+        settings = client_from_environment(os.environ)
+        group = join_ranks(launch, settings, os.environ)
+        if launch.rank:
+            # torchrun signals all ranks at once, and rank 0 needs the others until its next checkpoint.
+            for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+                handle_signal(number, lambda *_: None)
+            with _open_downloads() as data:
+                serve_rank_zero(group, launch, settings, Path.cwd(), data)
+            return
+    except FedbucketError as error:
+        fields = {"outcome": "failed"}
+        log.error("rank %d failed: %s: %s", launch.rank, type(error).__name__, error, extra={"fields": fields})
+        raise SystemExit(1) from None
+    has_sigterm = heed_sigterm()
+    try:
+        _answer_rounds(lambda: has_sigterm() or group.is_broken, group)
+    finally:
+        group.dismiss()
+
+
+def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = None) -> None:
+    with plain_errors():
+        polling = JobPolling(os.environ, time.monotonic, time.sleep)
+    with _open_downloads() as data:
+        side = cache(
+            partial(job, os.environ, Path.cwd(), data, is_shutting_down, polling.observe, ranks, polling.expect_start)
+        )
+        try:
+            polling.run(partial(on_timer, side), is_shutting_down)
+        except TrainingPaused:
+            raise SystemExit(PAUSED) from None
+        except (FedbucketError, ExceptionGroup) as error:
+            if isinstance(error, ExceptionGroup) and error.split(FedbucketError)[1] is not None:
+                raise  # a bug needs its traceback
+            raise SystemExit(1) from None  # the sweep has logged the error
+
+
+@contextmanager
+def _open_downloads() -> Iterator[Path]:
+    """Yield a folder for data from buckets, on the disk that has the blocks."""
+    try:
+        configured = client_from_environment(os.environ).scratch
+    except SettingsError:  # the first poll reports it, in the format of the logs
+        configured = None
+    with ExitStack() as stack:
+        with plain_errors():
+            folder = stack.enter_context(temporary_folder(scratch_root(configured)))
+        yield folder

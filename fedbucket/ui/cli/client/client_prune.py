@@ -1,0 +1,83 @@
+"""`fedbucket client prune`."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from fedbucket.client.consortium.approvals import has_ended
+from fedbucket.client.consortium.bindings import find_bound_table
+from fedbucket.client.consortium.budgets import ledger_for
+from fedbucket.client.private_state import require_state
+from fedbucket.deployment.runtime.client_side import parent_url
+from fedbucket.deployment.self_hosted import retention
+from fedbucket.protocol import keys
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import ClientSettings, read_client
+from fedbucket.protocol.stores import PrunableStore, Store, exists, open_store
+from fedbucket.reports.runs.client_buckets import list_own_studies, open_federation
+from fedbucket.studies.approve.decisions import is_known_to_be_over
+from fedbucket.studies.members.member_access import open_member
+from fedbucket.ui.cli.terminal import FILE, plain_errors
+from fedbucket.wording import ranges, size
+
+
+@click.command(name="prune")
+@click.argument("client", type=FILE)
+@click.option("--yes", is_flag=True, help="Skip the confirmation.")
+def command(client: Path, yes: bool) -> None:
+    """Delete the client's copies of old updates, embeddings and checkpoints.
+
+    CLIENT is a client.toml with `state`, and with `parent` in every agreement. The copies (releases) of closed rounds
+    are marked as pruned in the privacy ledger and then deleted. The ledger and each federation's newest release are
+    kept. A relayed member's study is pruned once it has ended. Embeddings and checkpoints are deleted for every
+    federation that has ended, or that the client has left. Rerun to resume after an interruption.
+    """
+    with plain_errors():
+        settings = read_client(client)
+        state = require_state(client, settings)
+        _prune_working_files(client, settings, state, yes)
+        for name, parent, dataset in _list_federations(settings, str(client)):
+            found = retention.list_removable_releases(state, parent, name)
+            if not found:
+                click.echo(f"{name}: nothing to remove")
+                continue
+            amount = size(sum(info.size for info in found.values()))
+            click.echo(f"{name}: {len(found)} released ({amount}), of rounds {ranges(list(found))}, would be removed")
+            if not yes:
+                click.confirm("Remove them?", abort=True)
+            retention.prune_releases(state, dataset, found.values())
+            click.echo(f"{name}: {len(found)} removed")
+
+
+def _prune_working_files(path: Path, client: ClientSettings, state: PrunableStore, yes: bool) -> None:
+    for folder in list(state.folders()):
+        for name, files in retention.list_working_files(state, folder).items():
+            if _is_running(path, client, name):
+                continue
+            amount = size(sum(info.size for info in files))
+            click.echo(f"{name}: its embeddings and checkpoints ({amount}) would be removed")
+            if not yes:
+                click.confirm("Remove them?", abort=True)
+            retention.remove_files(state, files)
+            click.echo(f"{name}: embeddings and checkpoints removed")
+
+
+def _is_running(path: Path, client: ClientSettings, name: str) -> bool:
+    """Return whether the client may still answer a round of a federation."""
+    if client.membership_of(keys.consortium_of(name)) is not None:
+        member = open_member(path)
+        return not has_ended(member, name) and not is_known_to_be_over(member, name)
+    if client.agreement_on(name) is None:
+        return False
+    return not exists(open_federation(client, name, str(path)), str(keys.Finished(name)))
+
+
+def _list_federations(client: ClientSettings, source: str) -> Iterator[tuple[str, Store, str]]:
+    """Yield each federation and study, with the bucket that has its models and the ledger that paid for it."""
+    for agreement in client.agreement:
+        yield agreement.federation, open_store(parent_url(agreement, source), client.identity), client.dataset
+    for name in list_own_studies(client):
+        store = open_federation(client, name, source)
+        bound = find_bound_table(open_member(Path(source)), name)
+        yield name, store, bound.ledger if bound else ledger_for(client, read_settings(store, name))

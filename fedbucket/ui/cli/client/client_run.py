@@ -1,0 +1,209 @@
+"""`fedbucket client run`: taking part from a machine of one's own."""
+
+import logging
+import os
+import signal
+import time
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from types import FrameType
+
+import click
+
+from fedbucket.client.rounds import Client
+from fedbucket.deployment.runtime.client_side import deployed, member_of
+from fedbucket.deployment.runtime.table_copies import delete_unused_blocks
+from fedbucket.deployment.self_hosted.client_loop import Participation
+from fedbucket.deployment.self_hosted.final_model import save_final_model
+from fedbucket.deployment.self_hosted.health import Health, HealthFolder, Pauses, Problem, list_watched_files
+from fedbucket.deployment.self_hosted.polling import SHORTEST_PAUSE, Pacing, WatchedFile
+from fedbucket.extras import require_extra
+from fedbucket.learners.built_in import BUILT_IN, task_file
+from fedbucket.learners.kinds import kind_of, task_needs_torch
+from fedbucket.protocol import keys
+from fedbucket.protocol.endings import FAILED
+from fedbucket.protocol.errors import FedbucketError, SettingsError
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client
+from fedbucket.protocol.settings.external import EXTERNAL
+from fedbucket.protocol.visible import visible
+from fedbucket.tables.blocks.scratch import scratch_root, temporary_folder
+from fedbucket.ui.cli.client.client_evaluate import evaluate, in_words
+from fedbucket.ui.cli.operate.console import PORT, run_beside
+from fedbucket.ui.cli.polling import EVERY
+from fedbucket.ui.cli.signals import handle_signal
+from fedbucket.ui.cli.terminal import FILE, UNTIL, heed_sigterm, plain_errors
+
+log = logging.getLogger(__name__)
+
+_TERMINATED = 143  # what a shell gives a program that SIGTERM ended
+
+
+@click.command(name="run")
+@click.argument("client", type=FILE)
+@click.option("--once", is_flag=True, help="Answer the open rounds and exit, for cron.")
+@EVERY
+@click.option(
+    "--out",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="The folder for final models  [default: models/ beside CLIENT]",
+)
+@UNTIL
+@click.option("--console", is_flag=True, help="Also serve `fedbucket console`, and print its link.")
+@click.option("--console-port", type=PORT, default=0, help="Its port on 127.0.0.1  [default: a free one]")
+@click.option("--console-origin", metavar="URL", help="The https address under which your own proxy serves it.")
+def command(
+    client: Path,
+    once: bool,
+    every: int | None,
+    out: Path | None,
+    until: str | None = None,
+    console: bool = False,
+    console_port: int = 0,
+    console_origin: str | None = None,
+) -> None:
+    """Take part in all agreed federations from this machine.
+
+    CLIENT is a client.toml with `state`, and with `parent` in every agreement. Only outbound connections are made. When
+    a federation ends, its model is saved in OUT/FEDERATION and, without --once, evaluated. Rerun to resume after an
+    interruption. A member of a consortium keeps polling for new studies, unless --once or --until is given. A
+    changed CLIENT applies from the next poll.
+
+    Exits with 0 when all federations have finished, 1 if one was refused or ended without a usable model, 4 if all of
+    the client's rounds in one were rejected or skipped, 130 after Ctrl-C and 143 after SIGTERM. With
+    --once, also exits with 1 on failure, 4 if the last round was skipped or not averaged, and 75 if SIGTERM
+    paused training at a checkpoint.
+    """
+    if console and once:
+        raise click.UsageError("expected --once or --console: the console ends with the client")
+    if (console_port or console_origin) and not console:
+        raise click.UsageError("--console-port and --console-origin need --console")
+    logging.basicConfig(format="%(asctime)s %(message)s")
+    logging.getLogger("fedbucket").setLevel(logging.INFO)
+    handle_signal(signal.SIGTERM, _terminated)
+    beside = run_beside(client, console_port, console_origin) if console else nullcontext()
+    with plain_errors():
+        try:
+            downloads = temporary_folder(scratch_root(read_client(client).scratch))
+            with _open_health(client).mark_running(), beside, downloads as data:
+                status = _participate(client, data, once, every, out or client.resolve().parent / "models", until)
+        except _Terminated:
+            click.echo("terminated; rerun the command to resume", err=True)
+            raise SystemExit(_TERMINATED) from None
+        raise SystemExit(status)
+
+
+def _participate(client: Path, data: Path, once: bool, every: int | None, out: Path, until: str | None) -> int:
+    """Take part, and start again whenever the settings change. Nothing is sent while changed settings are invalid."""
+    watched = WatchedFile(client)
+    status = _run(watched, data, once, every, out, until)
+    while status is None:
+        log.info("%s has changed: continuing with its new settings", client)
+        watched = WatchedFile(client)
+        try:
+            status = _run(watched, data, once, every, out, until)
+        except (SettingsError, FileNotFoundError) as error:
+            log.error("%s\nNothing is sent until %s is corrected", visible(str(error)), client)
+            problem = Problem(subject=client.name, message=str(error), retry_at=None)
+            _open_health(client).write(Health(problems=(problem,)))
+            while not watched.has_changed():
+                time.sleep(SHORTEST_PAUSE)
+    return status
+
+
+def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: Path, until: str | None) -> int | None:
+    """Return the exit status; None if the settings have changed."""
+    client = watched.path
+    settings, folder = read_client(client), client.resolve().parent
+    if not settings.agreement and not settings.consortium:
+        raise SettingsError(str(client), ["agreement: expected at least one: a federation to take part in"])
+    tasks = {each.task for each in settings.agreement} - {*BUILT_IN, EXTERNAL}
+    if any(task_needs_torch(folder / task) for task in tasks):
+        require_extra("client")
+    study = _full_study_name(settings, until) if until else None
+    own = deployed(settings, folder, data, str(client), is_function=False, environment=os.environ)
+    if once:
+        own = replace(own, pace=replace(own.pace, is_shutting_down=heed_sigterm()))
+
+    def participate(acting: Client) -> Participation:
+        return Participation(
+            acting,
+            alone=not once,
+            at_end=None if once else lambda federation: in_words(evaluate(acting.settings, folder, federation)),
+            save_model=partial(save_final_model, acting.settings, out),
+            check_libraries=partial(_require_libraries, acting.settings, folder),
+        )
+
+    participation, pauses = participate(own), Pauses(_open_health(client), list_watched_files(settings, folder))
+    if not settings.consortium:
+        delete_unused_blocks(own, None)
+        return _run_stand_alone(participation, pauses, watched, once, every)
+    from fedbucket.studies.members.member_loop import MemberLoop  # needs the extra "secure"
+
+    member = member_of(own, folder, str(client), data)
+    loop = MemberLoop(member, participate)
+    pacing = Pacing(every)
+    while not watched.has_changed():
+        loop.send_heartbeats()  # before a stand-alone federation reads data
+        stand_alone, status = participation.once(), loop.poll()
+        delete_unused_blocks(own, member)
+        problems, ended = [*participation.problems, *loop.problems], loop.status_of(study) if study else None
+        if once or ended is not None:
+            pauses.report(problems)
+            return (stand_alone or status) if ended is None else ended
+        if pauses.wait(problems, pacing.next_pause(participation.take_progress() | loop.take_progress())):
+            participation.retry()
+            loop.retry()
+    return None
+
+
+def _run_stand_alone(
+    participation: Participation, pauses: Pauses, watched: WatchedFile, once: bool, every: int | None
+) -> int | None:
+    """Return what `_run` does, for a client without a consortium."""
+    status: int | None
+    if once:
+        status = participation.once()
+    elif participation.run_until_done(every, watched.has_changed, pauses):
+        status = participation.outcome_status
+    else:
+        status = None if watched.has_changed() else FAILED
+    pauses.report(participation.problems)
+    return status
+
+
+def _open_health(client: Path) -> HealthFolder:
+    return HealthFolder.of_client(client, os.environ)
+
+
+def _full_study_name(settings: ClientSettings, study: str) -> str:
+    if settings.membership_of(keys.consortium_of(study)) is not None:
+        return study
+    if len(settings.consortium) != 1 or keys.consortium_of(study):
+        joined = ", ".join(membership.name for membership in settings.consortium) or "none"
+        raise SettingsError("--until", [f"expected CONSORTIUM.STUDY, got {study!r}; consortiums joined: {joined}"])
+    return keys.study_name(settings.consortium[0].name, study)
+
+
+def _require_libraries(client: ClientSettings, folder: Path, settings: FederationSettings) -> None:
+    """Raise SettingsError unless the libraries that train this federation's model are installed."""
+    agreement = client.agreement_on(settings.name)
+    task = None if agreement is None else task_file(folder, agreement.task)
+    try:
+        if kind_of(settings, task).needs_torch:
+            require_extra("client")
+        elif find_spec("scipy") is None:  # all that it needs; the extra "client" has it too
+            require_extra("tables")
+    except FedbucketError as error:
+        raise SettingsError(settings.name, [f"its model cannot be trained here: {error}"]) from error
+
+
+class _Terminated(KeyboardInterrupt):
+    """SIGTERM has come. For a SystemExit a task would be blamed that was at work just then."""
+
+
+def _terminated(_signal: int, _frame: FrameType | None) -> None:
+    """Print nothing here: during a write to the log that raises RuntimeError, which the logger would swallow."""
+    raise _Terminated

@@ -1,0 +1,1 @@
+"""The commands that set up a consortium and decide on its studies."""

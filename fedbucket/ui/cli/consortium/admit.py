@@ -1,0 +1,91 @@
+"""`fedbucket admit`."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from fedbucket.deployment.cloud.s3_policies import s3_policies
+from fedbucket.deployment.cloud.terraform_cards import check_client_card
+from fedbucket.files import replacing
+from fedbucket.protocol.consortium.invitations import read_card
+from fedbucket.protocol.consortium.records import Members, list_member_lists
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.visible import visible
+from fedbucket.studies.members.membership import change_members, describe_changes, find_consortium, publish_members
+from fedbucket.ui.cli.consortium import cloud_parent
+from fedbucket.ui.cli.consortium.cloud_options import TERRAFORM, CloudOptions, with_cloud_options
+from fedbucket.ui.cli.terminal import FILE, plain_errors
+
+
+@click.command(name="admit")
+@click.argument("cards", type=FILE, nargs=-1, metavar="[CARD]...")
+@click.option("--parent", metavar="URL", help="The parent bucket  [default: the one that `invite --cloud` created]")
+@click.option("--consortium", metavar="NAME", help="The consortium, if the bucket holds several.")
+@click.option("--replace", "replaced", multiple=True, metavar="ID", help="Accept a new signing key for this member.")
+@click.option("--remove", "removed", multiple=True, metavar="ID", help="Remove this member from future studies.")
+@click.option(
+    "--out",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="policies",
+    show_default=True,
+    help="The folder for each party's S3 policy or Terraform card.",
+)
+@with_cloud_options(*TERRAFORM)
+def command(
+    cards: tuple[Path, ...],
+    parent: str | None,
+    consortium: str | None,
+    replaced: tuple[str, ...],
+    removed: tuple[str, ...],
+    out: Path,
+    deployment: CloudOptions,
+) -> None:
+    """Admit members to a consortium, or remove them.
+
+    Each CARD is a file that `fedbucket join` wrote. Verifies all cards, publishes the next member list and prints its
+    fingerprint. A member's newer card updates its declared examples and its inbox. Studies that have started keep
+    their members. Without arguments, prints the current list.
+
+    After `invite --cloud`, also updates the permissions in the Terraform root, and once that is applied, writes a reply
+    for each member in the other cloud.
+    """
+    with plain_errors("secure"):
+        verified = [read_card(path) for path in cards]
+        clouds = {card.member.id: check_client_card(card) for card in verified if card.cloud is not None}
+        parent, consortium, root = cloud_parent.find_root(parent, consortium, deployment)
+        store = open_store(parent)
+        if consortium is None and verified and list_member_lists(store, verified[0].consortium):
+            consortium = verified[0].consortium
+        current = find_consortium(store, consortium)
+        members = change_members(current, verified, replaced, removed)
+        policies = _write_policies(parent, members, out)
+        publish_members(store, current, members)
+        click.echo(visible("\n".join(_summary(current, members, policies, root is not None))))
+        if root is None:
+            cloud_parent.export_cards(clouds, out)
+        elif verified or removed or deployment != CloudOptions():
+            cloud_parent.update_root(root, {card.member.id: clouds.get(card.member.id) for card in verified}, removed)
+            if deployment.apply_root(root, "fedbucket admit"):
+                cloud_parent.write_replies(root, members, parent)
+
+
+def _write_policies(parent: str, members: Members, out: Path) -> list[Path]:
+    policies = {out / name: text for name, text in s3_policies(parent, members).items()}
+    for path, text in policies.items():
+        out.mkdir(parents=True, exist_ok=True)
+        with replacing(path) as file:
+            file.write_text(text, encoding="utf-8")
+    return list(policies)
+
+
+def _summary(current: Members, members: Members, policies: list[Path], has_root: bool) -> Iterator[str]:
+    yield from describe_changes(current, members) or [f"{members.consortium} has no members yet."]
+    yield f"\nfingerprint: {members.fingerprint}"
+    if members.sha256 != current.sha256:
+        yield "Members compare it among themselves, not through you, before they approve the next study."
+    yield "Every member can read every study's settings and models, including studies in which it takes no part."
+    if not has_root and (removed := sorted(current.signing_keys.keys() - members.signing_keys.keys())):
+        yield f"Revoke the bucket permissions of {', '.join(removed)}: removal from the list does not."
+    if policies:
+        yield "\n  ".join(["\nAttach each policy to that party's access key:", *map(str, policies)])

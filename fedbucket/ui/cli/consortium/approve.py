@@ -1,0 +1,308 @@
+"""`fedbucket approve`."""
+
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from shutil import get_terminal_size
+from textwrap import fill
+from typing import get_args
+
+import click
+
+from fedbucket.client.consortium.member import Member
+from fedbucket.extras import own_errors
+from fedbucket.protocol.consortium.records import DeclineCode
+from fedbucket.protocol.errors import ConsentRefused, FedbucketError, UpgradeNeeded
+from fedbucket.protocol.visible import visible
+from fedbucket.studies.approve import decisions, questions
+from fedbucket.studies.approve.local_checks import run_local_checks
+from fedbucket.studies.approve.review import Review, review_study
+from fedbucket.studies.approve.review_notices import list_review_notices
+from fedbucket.studies.approve.review_sheet import write_sheet
+from fedbucket.studies.approve.review_summary import summarize_review
+from fedbucket.studies.approve.review_text import describe_budget, describe_decision, list_sections, review_json
+from fedbucket.studies.members.member_access import (
+    describe_relay,
+    open_member,
+    read_own_decision,
+    refresh_study,
+    relay_decision,
+)
+from fedbucket.tables.formats.progress import show_reading
+from fedbucket.ui.cli.brief import echo_lines, format_notices
+from fedbucket.ui.cli.consortium.deciding import APPROVER, confirm, name_approver
+from fedbucket.ui.cli.naming import STUDY_ARGUMENT, NamingCommand
+from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
+
+_UNBROKEN = "\N{NO-BREAK SPACE}=\N{NO-BREAK SPACE}"  # keeps "ε = 4" on one line
+_WIDTH, _MARGIN = 100, 10  # columns of the review, and of its headings
+
+
+@dataclass(frozen=True)
+class _Answers:
+    """The flags that answer prompts, and whether the remaining ones may be asked."""
+
+    yes: bool
+    fingerprint: str | None
+    partial: bool
+    unchecked_data: bool
+    can_ask: bool
+
+
+def _parse_lifetime(_context: click.Context, _parameter: click.Parameter, value: str) -> int:
+    try:
+        return decisions.parse_lifetime(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+
+
+def _parse_epsilon(value: str) -> float:
+    try:
+        return decisions.parse_epsilon(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+
+
+@click.command(name="approve", cls=NamingCommand)
+@click.argument("client", type=FILE)
+@STUDY_ARGUMENT
+@click.option("--show", is_flag=True, help="Print the full review and write the sheet, without deciding.")
+@click.option("--decline", type=click.Choice(get_args(DeclineCode)), help="Refuse. The parent learns only this code.")
+@click.option("--yes", is_flag=True, help="Skip the final confirmation, and the one about a study without DP.")
+@click.option("--fingerprint", help="The member list's fingerprint, as the other members see it.")
+@click.option("--partial", is_flag=True, help="Approve although the budget pays for only the first rounds.")
+@click.option("--unchecked-data", is_flag=True, help="Approve although you cannot read the data.")
+@click.option(
+    "--confirm-table", is_flag=True, help="Before its first release, let an approval hold for a changed table."
+)
+@click.option(
+    "--other-budget", type=_parse_epsilon, metavar="EPSILON", help="Grant a separate ledger for the study's unit."
+)
+@click.option(
+    "--expires",
+    default=f"{decisions.DEFAULT_DAYS}d",
+    show_default=True,
+    callback=_parse_lifetime,
+    metavar="DURATION",
+    help="How long the approval lasts.",
+)
+@APPROVER
+@click.option(
+    "--sheet",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="The printable HTML sheet  [default: approval-STUDY.html beside CLIENT]",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, and ask nothing.")
+def command(
+    client: Path,
+    study: str | None,
+    show: bool,
+    decline: DeclineCode | None,
+    yes: bool,
+    fingerprint: str | None,
+    partial: bool,
+    unchecked_data: bool,
+    other_budget: float | None,
+    expires: int,
+    approver: str | None,
+    sheet: Path | None,
+    as_json: bool,
+    confirm_table: bool = False,
+) -> None:
+    """Review a consortium's study, and approve or decline it.
+
+    CLIENT is a member's client.toml. The study defaults to the only one that awaits you. Prints a summary, and
+    with --show everything. An approval holds for the reviewed table, and reserves the study's privacy cost until the
+    study ends, you withdraw, or the approval expires. Exits with 1 if no decision was recorded, except with --show.
+    """
+    if show and (decline or yes):
+        raise click.UsageError("--show decides nothing: leave out --yes and --decline")
+    if confirm_table and (show or decline or study is None):
+        raise click.UsageError("--confirm-table needs --study, and goes with neither --show nor --decline")
+    if sheet is not None and sheet.suffix not in {".html", ".htm"}:
+        raise click.UsageError(f"--sheet: expected a file name that ends in .html, got {str(sheet)!r}")
+    answers = _Answers(yes, fingerprint, partial, unchecked_data, is_interactive() and not as_json)
+    with plain_errors("secure", after="`fedbucket studies` shows whether a decision was recorded"):
+        member = open_member(client)
+        name = decisions.select_study_to_review(member, study, str(client))
+        try:
+            settings = refresh_study(member, name)
+        except UpgradeNeeded as error:
+            _decline_newer(member, name, error, decline, answers, name_approver(approver), expires)
+            _report_newer(member, name, relay_decision(client, member, name), as_json)
+            return
+        if not show and not confirm_table:
+            decisions.require_undecided(member, settings.name)
+        with show_reading(sys.stderr):
+            checks = None if decline else run_local_checks(member, client.resolve().parent, settings)
+        review = review_study(member, settings, checks, other_budget)
+        written = _save_sheet(client, sheet, member, review, keep=review.approval is not None)
+        if not as_json:
+            _print_review(review, written, is_full=show)
+        not_sent = None
+        try:
+            if not show:
+                if confirm_table:
+                    review = _confirm_table(member, review, answers, name_approver(approver))
+                else:
+                    review = _decide(member, review, decline, answers, name_approver(approver), expires)
+                not_sent = relay_decision(client, member, settings.name)
+                written = written and _save_sheet(client, None, member, review, default=written)
+        finally:
+            if as_json:
+                is_sent = None if show or review.approval is None else not_sent is None
+                fields = {"sheet": written and str(written), "sent": is_sent}
+                click.echo(json.dumps(review_json(review) | fields, indent=2))
+        if not as_json:
+            obstacles = [] if review.approval else [f"It cannot be approved: {each}" for each in review.refusals]
+            outcome = "It now holds for this table." if confirm_table else describe_relay(not_sent)
+            _print_sections({"Decision": [describe_decision(review), *(obstacles if show else [outcome])]})
+
+
+def _decide(
+    member: Member, review: Review, decline: DeclineCode | None, answers: _Answers, approver: str, lifetime: int
+) -> Review:
+    """Ask what the flags leave open, record the decision, and return the review with it."""
+    last_question = questions.ask_to_decide(review.settings.name, is_approval=decline is None)
+    if decline is not None:
+        confirm(last_question, "--yes", answers.yes, answers.can_ask)
+        return decisions.decline(member, review, decline, approver, lifetime)
+    if review.needs_budget and not review.refusals and answers.can_ask:
+        epsilon = click.prompt(questions.ASK_FOR_BUDGET, value_proc=_parse_epsilon)
+        review = review_study(member, review.settings, review.checks, epsilon)
+        _print_sections({"Budget": list(describe_budget(review))})
+        echo_lines(format_notices(each for each in list_review_notices(review) if each.code == "partial-budget"))
+    decisions.require_approvable(review)
+    confirmed = _ask_questions(review, answers)
+    fingerprint = answers.fingerprint
+    if fingerprint is None and review.needs_fingerprint and answers.can_ask:
+        fingerprint = click.prompt(f"{questions.ASK_FOR_FINGERPRINT}.\nTheir fingerprint")
+    questions.check_fingerprint(review, fingerprint)
+    confirm(last_question, "--yes", answers.yes, answers.can_ask)
+    return decisions.approve(member, review, confirmed, fingerprint, approver, lifetime)
+
+
+def _confirm_table(member: Member, review: Review, answers: _Answers, approver: str) -> Review:
+    decisions.require_confirmable(member, review)
+    confirmed = _ask_questions(review, answers)
+    confirm(questions.ask_to_confirm_table(review.settings.name), "--yes", answers.yes, answers.can_ask)
+    return decisions.confirm_table(member, review, confirmed, approver)
+
+
+def _decline_newer(
+    member: Member,
+    study: str,
+    error: UpgradeNeeded,
+    code: DeclineCode | None,
+    answers: _Answers,
+    approver: str,
+    lifetime: int,
+) -> None:
+    """Record the only decision that is possible on a study whose settings this version cannot read."""
+    if code is None:
+        refuse = f"fedbucket approve CLIENT --study {study} --decline declined"
+        raise FedbucketError(f"{error}.\nTo decline without upgrading, run: {refuse}") from error
+    decisions.require_undecided(member, study)
+    confirm(questions.ask_to_decide(study, is_approval=False), "--yes", answers.yes, answers.can_ask)
+    decisions.decline_newer(member, study, error.settings_sha256, code, approver, lifetime)
+
+
+def _report_newer(member: Member, study: str, not_sent: str | None, as_json: bool) -> None:
+    decision = read_own_decision(member, study)
+    if as_json:
+        fields = {
+            "federation": study,
+            "client": member.id,
+            "decision": decision,
+            "sheet": None,
+            "sent": not_sent is None,
+        }
+        click.echo(json.dumps(fields, indent=2))
+    else:
+        _print_sections({"Decision": [f"{study}: {decision}.", describe_relay(not_sent)]})
+
+
+def _ask_questions(review: Review, answers: _Answers) -> list[questions.Topic]:
+    """Return the topics that a flag or the person has confirmed; raises if one is not."""
+    flags = {
+        "unchecked-data": ("--unchecked-data", answers.unchecked_data),
+        "partial": ("--partial", answers.partial),
+        "no-privacy": ("--yes", answers.yes),  # scripts approve such studies with --yes alone
+    }
+    asked = questions.list_questions(review)
+    for question in asked:
+        if question.topic == "no-privacy" and answers.can_ask and not answers.yes:
+            _require_typed_name(question.text, review.settings.name)
+        else:
+            confirm(question.text, *flags[question.topic], answers.can_ask)
+    return [question.topic for question in asked]
+
+
+def _require_typed_name(question: str, study: str) -> None:
+    """Raise ConsentRefused unless the person types the study's name, which no habit does."""
+    short_name = study.partition(".")[2]
+    typed = click.prompt(f"{question} If so, type its name, {short_name}", default="", show_default=False)
+    if typed.strip() not in (study, short_name):
+        raise ConsentRefused(f"nothing was recorded: expected the study's name, {short_name}")
+
+
+def _save_sheet(
+    client: Path, named: Path | None, member: Member, review: Review, keep: bool = False, default: Path | None = None
+) -> Path | None:
+    """Write the sheet and return its path. Only a sheet that the user has `named` is worth failing for.
+
+    Args:
+        keep: leave an existing default sheet as it is, because it records the budget at the time of the decision.
+    """
+    path = named or default or client.with_name(f"approval-{review.settings.name}.html")
+    try:
+        with own_errors("report"):
+            if named or not (keep and path.exists()):
+                write_sheet(path, review, member.clock())
+    except FedbucketError as error:
+        if named:
+            raise
+        click.echo(visible(f"warning: the sheet was not written: {error}"), err=True)
+        return None
+    return path
+
+
+def _print_review(review: Review, sheet: Path | None, is_full: bool) -> None:
+    """Print the summary, and then everything, or where to find it. Data that do not fit get their details at once."""
+    summary = summarize_review(review)
+    if summary.danger is not None:
+        _print_wrapped(str(summary.danger), "WARNING: ")
+        echo_lines(summary.danger.snippet_lines)
+    _print_wrapped(summary.purpose, "")
+    proposer = f", from {summary.coordinator}" if summary.coordinator else ""
+    heading = f"{summary.kind} {review.settings.name}{proposer}, for {review.client}"
+    for name, fact in {"Study": heading, **summary.facts}.items():
+        _print_wrapped(str(fact), f"  {name:<{_MARGIN}} ", 3 + _MARGIN)
+    for notice in summary.warnings:
+        _print_wrapped(notice.line, "")
+        echo_lines(notice.snippet_lines)
+    sections = list_sections(review)
+    if is_full:
+        click.echo()
+        _print_sections(sections | {"Sheet": [str(sheet)] if sheet else []})
+        return
+    if review.checks is not None and review.checks.data == "unfit":
+        _print_sections({"Data": sections["Data"]})
+    click.echo(visible(f"Full review: --show, or {sheet}" if sheet else "Full review: --show"))
+
+
+def _print_sections(sections: Mapping[str, Sequence[str]]) -> None:
+    """Print paragraphs beside their headings."""
+    for heading, paragraphs in sections.items():
+        for index, paragraph in enumerate(paragraphs):
+            _print_wrapped(paragraph, ("" if index else heading).ljust(_MARGIN), _MARGIN + 2)
+
+
+def _print_wrapped(paragraph: str, prefix: str, indent: int = 2) -> None:
+    """Print a paragraph after a prefix. The parent's line breaks are dropped, so its text cannot forge a line."""
+    width = max(min(get_terminal_size().columns - 1, _WIDTH), 4 * _MARGIN)
+    text = " ".join(visible(paragraph).split()).replace(" = ", _UNBROKEN)
+    lines = fill(text, width, initial_indent=prefix, subsequent_indent=" " * indent, break_on_hyphens=False)
+    click.echo(lines.replace(_UNBROKEN, " = "))

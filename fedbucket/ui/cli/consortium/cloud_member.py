@@ -1,0 +1,100 @@
+"""The steps of `fedbucket join` for a member with cloud functions: before Terraform is applied, and after."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fedbucket.deployment.cloud.member_package import (
+    add_encoder_requirements,
+    add_tasks,
+    build_package,
+    undoing_on_error,
+)
+from fedbucket.deployment.cloud.terraform_cards import check_parent_card, describe_identity
+from fedbucket.deployment.cloud.terraform_root import Record, Root
+from fedbucket.deployment.cloud.terraform_variables import (
+    data_variables,
+    job_variables,
+    merge_variables,
+    require_one_data_bucket,
+    scratch_variables,
+)
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.kinds import kind_named
+from fedbucket.protocol.consortium.invitations import Card, Invitation
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.visible import visible
+from fedbucket.studies.members.joining import Draft
+from fedbucket.ui.cli.consortium.cloud_options import CloudOptions
+
+_HEADING = "# The functions' settings, as deployed. To change them, edit {source} and rerun `fedbucket join --apply`.\n"
+
+
+def plan_root(
+    root: Root, record: Record, draft: Draft, invitation: Invitation, options: CloudOptions
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the root's variables and the parent's Terraform card; raises SettingsError. Nothing is written."""
+    settings = draft.settings
+    card = check_parent_card(invitation, settings.id, root.read_card(record.consortium))
+    existing = root.read_variables()
+    variables = merge_variables(record, existing, options.placement, settings.id, os.urandom, root.may_hold_storage)
+    variables |= job_variables(record, existing, options.job, options.registry)
+    variables |= scratch_variables(record, variables, options.job_scratch)
+    require_one_data_bucket(settings)
+    return variables | data_variables(record, settings.data, settings.encoder), card
+
+
+def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation, options: CloudOptions) -> None:
+    """Write the root with the functions' settings, the parent's card and the package."""
+    variables, card = plan_root(root, record, draft, invitation, options)
+    table = invitation.table
+    encoders = options.encoders or bool(draft.settings.encoder) or (table is not None and table.encoder is not None)
+    needs_torch = encoders or (table is not None and kind_named(table.model).needs_torch)
+    with undoing_on_error(root.folder):
+        add_tasks(root.folder, [*options.tasks, *([BUILT_IN["table"]] if needs_torch else [])], options.requirements)
+        if encoders:
+            add_encoder_requirements(root.folder)
+        build_package(root.folder, record.cloud, options.libraries, click.echo, has_job=bool(variables.get("job")))
+    root.write(record, variables)
+    root.write_card(record.consortium, card)
+    draft.write()
+    click.echo(visible(f"The parent's {describe_identity(card)} may create and read tickets in your inbox."))
+    if record.cloud == "azure" and card["azure"]:
+        click.echo(
+            "If that is not your tenant, you get no inbox, and the apply registers an application for your functions. "
+            "That needs the Entra role Application Developer, unless all users may register applications."
+        )
+
+
+def read_deployment(root: Root, record: Record, client: Path) -> tuple[Draft, dict[str, Any]]:
+    """Return the deployed settings as a draft of the file `client`, and the member's Terraform card."""
+    settings, cards = root.read_outputs("settings", "cards")
+    source = root.folder / "client.toml"
+    if record.consortium not in cards or source.read_bytes().decode("utf-8-sig") not in settings:
+        raise root.not_applied()
+    return Draft(client, _HEADING.format(source=source) + settings), cards[record.consortium]
+
+
+def refuse_other_client(root: Root, client: Path) -> None:
+    """Raise SettingsError if `client` holds settings that no root has deployed: they may name another ledger."""
+    if client.exists() and root.read_record("client") is None:
+        problem = (
+            "exists, and --cloud would create new private state without its privacy ledger. For data that were never "
+            "used, join in an empty folder. Otherwise add the consortium to your own Terraform configuration"
+        )
+        raise SettingsError(str(client), [problem])
+
+
+def list_next_steps(root: Root, record: Record, card: Card, out: Path, client: str) -> Iterator[str]:
+    """Yield what a member does after its deployment."""
+    parent = root.read_card(record.consortium) or {}
+    if parent.get("access") is None:
+        yield f"\nSend {out} to the parent. Every member will see your id and {card.member.examples} declared examples."
+        if parent.get(record.cloud) is None:
+            yield "The parent is in the other cloud, and will send a reply. Then run `fedbucket join REPLY --apply`."
+    if card.member.inbox is None:
+        yield "You have no inbox, so each step of a round waits for your timer."
+    yield f"Decide on each study with `fedbucket approve {client}`."

@@ -1,0 +1,135 @@
+"""The options and steps that `invite`, `join` and `admit` share for deployments in Google Cloud and Azure."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, fields
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fedbucket.deployment.cloud.prerequisites import AZURE_CLI
+from fedbucket.deployment.cloud.terraform_root import Cloud, Record, Root, Side
+from fedbucket.deployment.cloud.terraform_variables import Placement
+from fedbucket.protocol.settings import validate
+
+Command = Callable[..., None]
+
+TERRAFORM = (
+    click.option("--apply", is_flag=True, help="Cloud: run Terraform in cloud/, which asks first, then finish."),
+    click.option("--auto-approve", is_flag=True, help="Cloud: like --apply, without Terraform's question."),
+    click.option("--finish", is_flag=True, help="Cloud: finish after you have applied cloud/ yourself."),
+)
+PLACEMENT = (
+    click.option(
+        "--cloud", type=click.Choice(["gcp", "azure"]), help="Write a Terraform root for functions to cloud/."
+    ),
+    click.option("--project", "--subscription", "account", metavar="ID", help="Cloud: your project or subscription."),
+    click.option("--region", metavar="NAME", help="Cloud: the region. It cannot be changed once storage exists."),
+    click.option(
+        "--timer-region", metavar="NAME", help="Google Cloud: the timer's region, if --region has no Cloud Scheduler."
+    ),
+    click.option("--alert", "alert_emails", multiple=True, metavar="EMAIL", help="Cloud: who gets alerts. Repeatable."),
+    click.option(
+        "--operator",
+        "operators",
+        multiple=True,
+        metavar="ID",
+        help="Azure: the object id of a further user or group with access to the blobs. Repeatable.",
+    ),
+)
+LIBRARIES = click.option(
+    "--libraries",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Azure: libraries to package  [default: installed with pip]",
+)
+JOB = (
+    click.option("--job", metavar="IMAGE", help="Cloud: train in a container job with this image; '' ends that."),
+    click.option("--registry", metavar="ID", help="Azure: the resource id of that image's container registry."),
+    click.option(
+        "--job-scratch",
+        type=click.IntRange(min=0),
+        metavar="GIB",
+        help="Google Cloud: give the job a disk of this size for a large table; 0 removes it.",
+    ),
+)
+
+
+@dataclass(frozen=True)
+class CloudOptions:
+    """The values of the cloud options; a command that lacks an option has its default."""
+
+    apply: bool = False
+    auto_approve: bool = False
+    finish: bool = False
+    cloud: Cloud | None = None
+    account: str | None = None
+    region: str | None = None
+    alert_emails: tuple[str, ...] = ()
+    approvers: tuple[str, ...] = ()
+    operators: tuple[str, ...] = ()
+    job: str | None = None
+    registry: str | None = None
+    tasks: tuple[Path, ...] = ()
+    requirements: Path | None = None
+    libraries: Path | None = None
+    encoders: bool = False
+    timer_region: str | None = None
+    job_scratch: int | None = None
+
+    @property
+    def placement(self) -> Placement:
+        """The options that become Terraform variables."""
+        return Placement(
+            self.account, self.region, self.alert_emails, self.approvers, self.operators, self.timer_region
+        )
+
+    def choose_record(self, root: Root, side: Side, consortium: str) -> Record | None:
+        """Return the record of the root that the command works on; None if it is not about a cloud deployment."""
+        existing = root.read_record(side)
+        if existing is None and (self.finish or self.cloud is None):
+            if self != CloudOptions():
+                raise click.UsageError(f"there is no Terraform root in {root.folder} yet: write one with --cloud")
+            return None
+        if self.finish and self not in (CloudOptions(finish=True), CloudOptions(finish=True, cloud=self.cloud)):
+            raise click.UsageError("--finish changes no deployment: leave out the other cloud options")
+        chosen = {"side": side, "consortium": consortium} | ({"cloud": self.cloud} if self.cloud else {})
+        record = validate(Record, (existing.model_dump() if existing else {}) | chosen, str(root.folder))
+        root.check_fits(record)
+        if self.libraries and record.cloud != "azure":
+            raise click.UsageError("--libraries applies only to Azure: Google Cloud installs them itself")
+        return record
+
+    def apply_root(self, root: Root, finishing: str) -> bool:
+        """Apply the root if that was asked for, or else print how to; return whether the command can finish.
+
+        Args:
+            finishing: the command line that finishes, without --finish.
+        """
+        if self.apply or self.auto_approve:
+            root.apply(auto_approve=self.auto_approve)
+        elif not self.finish:
+            if root.is_in_azure():
+                click.echo(f"Check `az version` first: before {AZURE_CLI[0]}.{AZURE_CLI[1]}, the apply never ends.")
+            steps = [*root.list_commands(), f"{finishing} --finish"]
+            click.echo("\n  ".join([f"Wrote {root.folder}. It is not applied yet. Review it, then run:", *steps]))
+            return False
+        root.keep_operators()
+        return True
+
+
+def with_cloud_options(*options: Callable[[Command], Command]) -> Callable[[Command], Command]:
+    """Return a decorator that adds these options to a command, and passes them as one argument, `deployment`."""
+
+    def decorate(command: Command) -> Command:
+        @wraps(command)
+        def collected(**arguments: Any) -> None:
+            given = {field.name: arguments.pop(field.name) for field in fields(CloudOptions) if field.name in arguments}
+            command(**arguments, deployment=CloudOptions(**given))
+
+        decorated: Command = collected
+        for option in reversed(options):
+            decorated = option(decorated)
+        return decorated
+
+    return decorate

@@ -1,0 +1,75 @@
+"""The steps of `fedbucket admit` for a parent with cloud functions: permissions, and replies across clouds."""
+
+import json
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fedbucket.deployment.cloud.terraform_cards import describe_identity
+from fedbucket.deployment.cloud.terraform_root import FOLDER, Root
+from fedbucket.files import replacing
+from fedbucket.protocol.consortium.invitations import Invitation
+from fedbucket.protocol.consortium.records import Members
+from fedbucket.ui.cli.consortium.cloud_options import CloudOptions
+
+
+def find_root(parent: str | None, consortium: str | None, options: CloudOptions) -> tuple[str, str | None, Root | None]:
+    """Return the parent bucket, the consortium and its Terraform root; the root is None if `invite` wrote none."""
+    root = Root(Path(FOLDER))
+    record = root.read_record("parent")
+    if record and record.bucket and parent in (None, record.bucket) and consortium in (None, record.consortium):
+        return record.bucket, record.consortium, root
+    if parent is None:
+        raise click.UsageError("give --parent, or work in the folder in which `fedbucket invite --cloud` has finished")
+    if options != CloudOptions():
+        raise click.UsageError(f"{root.folder} is not a Terraform root that `fedbucket invite` wrote for {parent}")
+    return parent, consortium, None
+
+
+def update_root(root: Root, cards: Mapping[str, dict[str, Any] | None], removed: Collection[str]) -> None:
+    """Put the members' Terraform cards into the root; None stands for a member on its own hardware."""
+    for client in removed:
+        root.delete_card(client)
+        click.echo(f"{client}: the next apply revokes its functions' permissions.")
+    for client, card in cards.items():
+        if card is None:
+            root.delete_card(client)
+            click.echo(f"{client} has no cloud functions: grant its own identity access to the bucket yourself.")
+        else:
+            root.write_card(client, card)
+            click.echo(f"{client}: the next apply grants its permissions to the {describe_identity(card)}.")
+            if root.is_in_azure() and card["azure"] and card["inbox"] is None:
+                click.echo(
+                    f"If that is not your tenant, its application {card['azure']['audience']} gets them instead, and "
+                    "applying needs the Entra role Cloud Application Administrator."
+                )
+
+
+def export_cards(cards: Mapping[str, dict[str, Any]], out: Path) -> None:
+    """Write the members' Terraform cards for a parent that keeps its own Terraform configuration."""
+    for client, card in cards.items():
+        out.mkdir(parents=True, exist_ok=True)
+        with replacing(out / f"{client}.json") as file:
+            file.write_text(json.dumps(card, indent=2) + "\n", encoding="utf-8")
+        click.echo(f"Add {out / f'{client}.json'} to your Terraform cards, and apply.")
+
+
+def write_replies(root: Root, members: Members, parent: str) -> None:
+    """Write a reply for each member in the other cloud: an invitation that names its way into the parent bucket."""
+    cards, settings = root.read_outputs("cards", "settings")
+    if cards.keys() != {path.stem for path in root.folder.glob("cards/*.json")}:
+        raise root.not_applied()
+    with replacing(root.folder / "parent.toml") as file:
+        file.write_bytes(settings.encode())
+    click.echo(f"The last apply granted permissions to: {', '.join(sorted(cards)) or 'nobody'}.")
+    for client, card in sorted(cards.items()):
+        if card["access"] is None:
+            continue
+        reply = Invitation(consortium=members.consortium, id=members.id, parent=parent, cloud=card).with_checksum()
+        path = Path(f"{client}.reply.json")
+        if not path.exists() or path.read_bytes() != reply.to_bytes():
+            with replacing(path) as file:
+                file.write_bytes(reply.to_bytes())
+            click.echo(f"Send {path} to {client}, which runs: fedbucket join {path} --apply")

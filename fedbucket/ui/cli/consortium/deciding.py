@@ -1,0 +1,26 @@
+"""What `approve` and `withdraw` share: who decides, and confirmations."""
+
+import getpass
+
+import click
+
+from fedbucket.protocol.errors import ConsentRefused
+
+APPROVER = click.option("--approver", metavar="NAME", help="Who decides, for your own records  [default: login name]")
+
+
+def name_approver(given: str | None) -> str:
+    """Return the given name, or else the login name."""
+    try:
+        return given or getpass.getuser()
+    except (KeyError, OSError):  # a container's user may have no name
+        return "unknown"
+
+
+def confirm(question: str, flag: str, is_given: bool, can_ask: bool) -> None:
+    """Return if the flag or the person says yes; otherwise raise ConsentRefused or click.Abort."""
+    if is_given:
+        return
+    if not can_ask:
+        raise ConsentRefused(f"nothing was recorded. {question} Confirm with {flag}")
+    click.confirm(question, abort=True)

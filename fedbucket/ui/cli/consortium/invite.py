@@ -1,0 +1,151 @@
+"""`fedbucket invite`."""
+
+import os
+import shlex
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fedbucket.deployment.cloud.azure_pip import install_libraries
+from fedbucket.deployment.cloud.packaging import package
+from fedbucket.deployment.cloud.requirements import parent_pin_file
+from fedbucket.deployment.cloud.terraform_root import FOLDER, Record, Root
+from fedbucket.deployment.cloud.terraform_variables import merge_variables
+from fedbucket.files import replacing
+from fedbucket.protocol import strict_json
+from fedbucket.protocol.consortium.invitations import Invitation
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import FederationSettings, read_federation, validate
+from fedbucket.protocol.stores import open_store
+from fedbucket.studies.members.membership import (
+    create_consortium,
+    draft_consortium,
+    find_consortium,
+    name_coordinator,
+    publish_members,
+)
+from fedbucket.studies.propose.disclosure import list_public_facts
+from fedbucket.studies.propose.start import describe_learned_columns
+from fedbucket.ui.cli.consortium.cloud_options import LIBRARIES, PLACEMENT, TERRAFORM, CloudOptions, with_cloud_options
+from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
+
+
+@click.command(name="invite")
+@click.argument("federation", type=FILE, required=False)
+@click.option("--parent", metavar="URL", help="The parent bucket, unless --cloud creates it.")
+@click.option("--name", required=True, metavar="CONSORTIUM", help="The consortium's name.")
+@click.option("--coordinator", metavar="NAME", help="Your organisation, which members' approval sheets name.")
+@click.option("--endpoint", metavar="URL", help="The S3 endpoint that members use  [default: $AWS_ENDPOINT_URL]")
+@click.option("--cloud-card", type=FILE, help="The parent's Terraform card, for members with cloud functions.")
+@click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="[default: CONSORTIUM.invitation.json]")
+@click.option("--yes", is_flag=True, help="Include a table's schema without asking.")
+@with_cloud_options(*PLACEMENT, LIBRARIES, *TERRAFORM)
+def command(
+    federation: Path | None,
+    parent: str | None,
+    name: str,
+    endpoint: str | None,
+    cloud_card: Path | None,
+    out: Path | None,
+    yes: bool,
+    deployment: CloudOptions,
+    coordinator: str | None = None,
+) -> None:
+    """Create a consortium and write its invitation.
+
+    FEDERATION is a draft federation.toml. Its schema and privacy section go into the invitation, so that members can
+    check their data. The invitation holds no secrets, and one file serves all members. Running the command again keeps
+    the consortium and its members. With --cloud, first writes a Terraform root for the parent's bucket and functions.
+    """
+    with plain_errors():
+        draft = _read_draft(federation, yes) if federation else {}
+        cloud = _read_cloud_card(cloud_card)
+        if parent is None:
+            finishing = ["fedbucket", "invite", *([str(federation)] if federation else []), "--name", name]
+            if (cloud := _deploy(Root(Path(FOLDER)), name, deployment, shlex.join(finishing))) is None:
+                return
+            parent = str(cloud["bucket"])
+        elif deployment != CloudOptions():
+            raise click.UsageError("Terraform creates the parent bucket: give either --parent or the cloud options")
+        store = open_store(parent)
+        members = name_coordinator(draft_consortium(store, name, os.urandom), coordinator)
+        content = {"consortium": name, "id": members.id, "parent": parent, **draft, **_s3_location(parent, endpoint)}
+        invitation = validate(Invitation, content | {"cloud": cloud}, "invitation")
+        out = out or Path(f"{name}.invitation.json")
+        with replacing(out) as file:
+            file.write_bytes(invitation.with_checksum().to_bytes())
+            create_consortium(store, members)
+            if coordinator is not None:
+                publish_members(store, find_consortium(store, name), members)
+        click.echo(f"{out}\n\nSend this file to every member. Each one runs:")
+        functions = " --cloud gcp|azure --project ID --region NAME --apply" if cloud else ""
+        examples = " --examples N" if invitation.table is None else ""  # only a schema lets `join` count them
+        click.echo(f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE{examples} --budget EPSILON{functions}")
+
+
+def _deploy(root: Root, name: str, deployment: CloudOptions, finishing: str) -> dict[str, Any] | None:
+    """Write the parent's Terraform root, and return its card; None until it is applied."""
+    if (record := deployment.choose_record(root, "parent", name)) is None:
+        raise click.UsageError("give the parent bucket with --parent, or create one with --cloud")
+    if not deployment.finish:
+        _write_root(root, record, deployment)
+    if not deployment.apply_root(root, finishing):
+        return None
+    card, settings = root.read_outputs("card", "settings")
+    root.write_record(record.model_copy(update={"bucket": card["bucket"]}))
+    with replacing(root.folder / "parent.toml") as file:  # for `fedbucket doctor`
+        file.write_bytes(settings.encode())
+    click.echo(f"The parent bucket is {card['bucket']}.")
+    return dict(card)
+
+
+def _write_root(root: Root, record: Record, deployment: CloudOptions) -> None:
+    """Write the parent's package, in Azure with its libraries, and then the root that deploys it."""
+    libraries = deployment.libraries
+    existing = root.read_variables()
+    name = record.consortium
+    variables = merge_variables(record, existing, deployment.placement, name, os.urandom, root.may_hold_storage)
+    if record.cloud == "azure":
+        variables["remote_build"] = False
+        if libraries is None:
+            libraries = install_libraries(root.folder / "libraries", parent_pin_file("azure"), click.echo)
+    package(record.cloud, root.folder / "dist", [], parent_libraries=libraries)
+    root.write(record, variables)
+
+
+def _read_draft(path: Path, yes: bool) -> dict[str, Any]:
+    """Return the sections of a draft that an invitation holds, after a person has seen what they disclose."""
+    settings: FederationSettings = read_federation(path)
+    if problem := describe_learned_columns(settings):
+        raise SettingsError(str(path), [problem])
+    if facts := list_public_facts(settings)[:-1]:  # the last is the roster, which the invitation leaves out
+        click.echo("\n  ".join(["Everyone who gets the invitation will see the following:", *facts]))
+        if is_interactive() and not yes:
+            click.confirm("Include this?", abort=True)
+    draft = settings.model_dump(mode="json", include={"table", "privacy"})
+    if settings.table is not None and settings.table.holdout == "secret":
+        del draft["table"]["holdout"]  # `join` does not need it, and versions before 0.3.0 would refuse it
+    if settings.table is not None:
+        draft["table"].pop("outcome_required", None)  # likewise
+    return draft
+
+
+def _s3_location(parent: str, endpoint: str | None) -> dict[str, str | None]:
+    if not parent.startswith("s3://"):
+        if endpoint is not None:
+            raise click.UsageError("--endpoint applies only to an s3:// bucket")
+        return {}
+    endpoint = endpoint or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
+    return {"endpoint": endpoint or None, "region": os.environ.get("AWS_DEFAULT_REGION") or None}
+
+
+def _read_cloud_card(path: Path | None) -> dict[str, Any] | None:
+    if path is None:
+        return None
+    try:
+        if isinstance(card := strict_json.loads(path.read_bytes()), dict):
+            return card
+    except ValueError:
+        pass
+    raise SettingsError(str(path), ["expected the JSON object that `terraform output -json card` prints"])

@@ -1,0 +1,271 @@
+"""`fedbucket join`."""
+
+import os
+import shlex
+import sys
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fedbucket.client.private_state import open_state
+from fedbucket.deployment.cloud.terraform_root import FOLDER, Record, Root
+from fedbucket.files import replacing
+from fedbucket.protocol.consortium.invitations import Card, Invitation, read_invitation
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.visible import visible
+from fedbucket.studies.approve.questions import ASK_FOR_MIN_ROWS, ASK_TO_REQUIRE_PRIVACY
+from fedbucket.studies.budget.budget_text import describe_typical_studies
+from fedbucket.studies.members import joining, table_drafts
+from fedbucket.studies.members.join_request import (
+    JoinRequest,
+    count_for_card,
+    draft_member,
+    list_table_changes,
+    require_fit,
+)
+from fedbucket.studies.members.joining import Draft
+from fedbucket.studies.members.ledger_index import LedgerIndex
+from fedbucket.tables.detect.file_section import place_headings
+from fedbucket.tables.formats.progress import show_reading
+from fedbucket.ui.cli.brief import echo_lines
+from fedbucket.ui.cli.consortium import cloud_member
+from fedbucket.ui.cli.consortium.cloud_options import (
+    JOB,
+    LIBRARIES,
+    PLACEMENT,
+    TERRAFORM,
+    CloudOptions,
+    with_cloud_options,
+)
+from fedbucket.ui.cli.consortium.table_options import PERSON, SAME_PERSONS, confirm_same_persons
+from fedbucket.ui.cli.terminal import FILE, TASK, is_interactive, plain_errors
+
+_PATH = click.Path(dir_okay=False, path_type=Path)
+_POSITIVE = click.FloatRange(min=0, min_open=True)
+_USUAL_MIN_ROWS = 5
+
+
+@click.command(name="join")
+@click.argument("invite", type=FILE)
+@click.option("--id", "client_id", metavar="ID", help="Your organisation's id in the consortium.")
+@click.option("--data", metavar="PATH|URL", help="Your table, or what a custom task reads.")
+@PERSON
+@SAME_PERSONS
+@click.option("--budget", type=_POSITIVE, metavar="EPSILON", help="The ε that all studies together may spend.")
+@click.option("--delta", type=_POSITIVE, metavar="DELTA", help="The budget's δ  [default: the invitation's, or 1e-5]")
+@click.option(
+    "--unit", type=click.Choice(["example", "person", "client"]), help="What ε protects  [default: the invitation's]"
+)
+@click.option("--examples", type=click.IntRange(1), metavar="N", help="Examples to declare  [default: yours, rounded]")
+@click.option(
+    "--client", type=_PATH, default="client.toml", show_default=True, help="The settings to create or extend."
+)
+@click.option("--state", metavar="PATH|URL", help="Private state  [default: private/ID/state]")
+@click.option("--approvals", metavar="PATH|URL", help="Decisions on studies  [default: private/ID/approvals]")
+@click.option("--masking-keys", metavar="PATH|URL", help="Keys of studies  [default: private/ID/masking-keys]")
+@click.option("--dataset", metavar="NAME", help="The ledger's name in private state  [default: data]")
+@click.option("--new-ledger", is_flag=True, help="Confirm that no earlier ledger covers the persons in these data.")
+@click.option(
+    "--require-dp/--no-require-dp",
+    default=None,
+    help="Accept only studies with differential privacy  [default: ask on a terminal; otherwise accept any]",
+)
+@click.option(
+    "--min-rows",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Without differential privacy, refuse a group of fewer persons  [default: ask on a terminal; otherwise none]",
+)
+@click.option(
+    "--max-epsilon-if-masks-fail",
+    type=_POSITIVE,
+    metavar="EPSILON",
+    help="Refuse a study whose ε is larger if secure aggregation fails  [default: no limit]",
+)
+@click.option("--encoder", metavar="PATH|URL", help="Your copy of a pretrained encoder, in place of the Hub.")
+@click.option("--out", type=_PATH, help="The card  [default: ID.card.json beside the settings]")
+@with_cloud_options(
+    *PLACEMENT,
+    click.option("--approver", "approvers", multiple=True, metavar="WHO", help="Cloud: who else approves. Repeatable."),
+    click.option("--task", "tasks", type=TASK, multiple=True, help="Cloud: add a task module, or `table`. Repeatable."),
+    click.option("--encoders", is_flag=True, help="Cloud: add the libraries for studies of images and text."),
+    click.option("--requirements", type=FILE, help="Cloud: a requirements file for the tasks' other imports."),
+    LIBRARIES,
+    *JOB,
+    *TERRAFORM,
+)
+def command(
+    invite: Path,
+    client_id: str | None,
+    data: str | None,
+    budget: float | None,
+    delta: float | None,
+    unit: str | None,
+    examples: int | None,
+    client: Path,
+    state: str | None,
+    approvals: str | None,
+    masking_keys: str | None,
+    dataset: str | None,
+    new_ledger: bool,
+    out: Path | None,
+    deployment: CloudOptions,
+    require_dp: bool | None = None,
+    min_rows: int | None = None,
+    person: str | None = None,
+    same_persons: bool = False,
+    encoder: str | None = None,
+    max_epsilon_if_masks_fail: float | None = None,
+) -> None:
+    """Join a consortium and write your card.
+
+    INVITE is the parent's invitation. Checks your data against its draft schema, and creates client.toml, private
+    state, the privacy ledger and a signing key. Nothing is sent, and no study is approved. An existing client.toml
+    keeps its ledger, budget and agreements, and each of its consortiums keeps its table. Run the command again for a
+    new card after your table has grown, and `fedbucket offer` for a further table.
+
+    With --cloud, writes a Terraform root for functions and buckets. Later runs update it: for the parent's reply, which
+    is given as INVITE, a new --task, --encoders, or a new version of fedbucket.
+    """
+    with plain_errors("secure"), show_reading(sys.stderr):
+        invitation = read_invitation(invite)
+        stores = {"state": state, "approvals": approvals, "masking_keys": masking_keys}
+        root = Root(client.parent / FOLDER)
+
+        request = JoinRequest(client_id, data, person, dataset, budget, delta, unit, min_rows, encoder)
+        draft_from = partial(
+            draft_member, invitation=invitation, request=request, index=LedgerIndex.of_user(os.environ)
+        )
+        add_membership = partial(
+            _add_membership, invitation=invitation, require_dp=require_dp, fallback=max_epsilon_if_masks_fail
+        )
+
+        if (record := deployment.choose_record(root, "client", invitation.consortium)) is None:
+            draft = draft_from(client)
+            joining.add_membership(joining.add_stores(draft, stores), invitation)  # fail before the data are read
+            confirm_same_persons(draft, same_persons)
+            draft, examples = check_data(draft, invitation, examples)
+            draft = add_membership(joining.add_stores(draft, stores))
+            card, out = _finish(draft, invitation, examples, new_ledger, out)
+            click.echo(visible("\n".join(_next_steps(draft, invitation, card, out))))
+            return
+        if any(stores.values()):
+            raise click.UsageError("Terraform creates the buckets: leave out --state, --approvals and --masking-keys")
+        cloud_member.refuse_other_client(root, client)
+        if client.exists():
+            draft_from(client)  # refuses another id or budget
+        if not deployment.finish:
+            draft = add_membership(draft_from(root.folder / "client.toml"), relayed=True)
+            confirm_same_persons(draft, same_persons)
+            record = _prepare_root(root, record, draft, invitation, examples, deployment)
+        if deployment.apply_root(root, shlex.join(["fedbucket", "join", str(invite), "--client", str(client)])):
+            draft, cloud = cloud_member.read_deployment(root, record, client)
+            draft = joining.add_membership(draft, invitation)  # refuses another invitation
+            draft = table_drafts.choose_table(draft, invitation.consortium, None, None, None)
+            card, out = _finish(draft, invitation, examples or record.examples, new_ledger, out, cloud)
+            steps = cloud_member.list_next_steps(root, record, card, out, shlex.quote(str(client)))
+            click.echo(visible("\n".join(steps)))
+
+
+def _add_membership(
+    draft: Draft, invitation: Invitation, require_dp: bool | None, fallback: float | None, relayed: bool = False
+) -> Draft:
+    if require_dp is None and is_interactive() and joining.offers_to_require_privacy(draft, invitation.consortium):
+        require_dp = click.confirm(ASK_TO_REQUIRE_PRIVACY, default=invitation.guarantee is not None)
+    is_new = draft.settings.membership_of(invitation.consortium) is None
+    joined = joining.add_membership(draft, invitation, relayed=relayed)
+    joined = table_drafts.assign_table(joined, invitation.consortium, None)
+    joined = joining.require_privacy(joined, invitation.consortium, require_dp)
+    joined = joining.limit_fallback(joined, invitation.consortium, fallback)
+    if is_new and is_interactive() and joining.offers_min_rows(joined, invitation.consortium):
+        min_rows = click.prompt(ASK_FOR_MIN_ROWS, default=_USUAL_MIN_ROWS, type=click.IntRange(0))
+        return joined.with_values({"min_rows": min_rows} if min_rows else {})
+    return joined
+
+
+def _prepare_root(
+    root: Root, record: Record, draft: Draft, invitation: Invitation, examples: int | None, deployment: CloudOptions
+) -> Record:
+    """Check the options and the data, and write the Terraform root."""
+    cloud_member.plan_root(root, record, draft, invitation, deployment)  # fail before the data are read
+    draft, examples = check_data(draft, invitation, examples or (None if invitation.table else record.examples))
+    record = record.model_copy(update={"examples": examples})
+    cloud_member.write_root(root, record, draft, invitation, deployment)
+    return record
+
+
+def _finish(
+    draft: Draft,
+    invitation: Invitation,
+    examples: int | None,
+    new_ledger: bool,
+    out: Path | None,
+    cloud: dict[str, Any] | None = None,
+) -> tuple[Card, Path]:
+    """Create private state and the signing key, and write the settings and the card."""
+    private = create_private_state(draft, new_ledger)
+    echo_lines(notice.line for notice in list_table_changes(draft, invitation.consortium))
+    draft.write()
+    card = joining.sign_card(draft.settings, private, invitation, examples, os.urandom, cloud)
+    return card, write_card(card, out or draft.path.with_name(f"{card.member.id}.card.json"))
+
+
+def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tuple[Draft, int]:
+    """Return the draft with the detected `[file]` section, and the examples to declare; raises SettingsError."""
+    settings, table = draft.own, invitation.table
+    if table is None:
+        if examples is None:
+            raise SettingsError("--examples", ["is missing: the invitation has no schema by which to count them"])
+        return draft, examples
+    draft, fitness = joining.check_data(draft, table, is_private=invitation.guarantee is not None)
+    for note in fitness.notes:
+        click.echo(visible(f"note: {place_headings(note, draft.table)}"))
+    for warning in fitness.warnings or ():
+        click.echo(visible(f"warning: {place_headings(warning, draft.table)}"))
+    require_fit(draft, fitness)
+    counted = count_for_card(settings.data, fitness.checked, table, invitation.guarantee)
+    click.echo(visible(f"{settings.data} fits the draft schema: {fitness.checked.rows} rows"))
+    return draft, examples or counted
+
+
+def create_private_state(draft: Draft, new_ledger: bool) -> Store:
+    """Create the ledger and the local folders that the settings name, and return the private state."""
+    settings = draft.own
+    assert settings.state is not None, "the draft has its buckets"
+    state = open_state(settings.state, settings.identity)
+    if (budget := settings.budget) is None:
+        click.echo("No budget was set, so only studies without differential privacy can be approved.")
+    else:
+        is_new = joining.open_ledger(draft, state, LedgerIndex.of_user(os.environ), os.urandom, new_ledger)
+        ledger = "Opened the privacy ledger" if is_new else "Kept the privacy ledger and its charges"
+        click.echo(f"{ledger} in {state.url}. Budget for all studies: ε = {budget.epsilon:g} ({budget.in_words}).")
+        click.echo(describe_typical_studies(budget))
+    joining.create_folders(settings)
+    return state
+
+
+def write_card(card: Card, path: Path) -> Path:
+    """Write a card, and return its path."""
+    with replacing(path) as file:
+        file.write_bytes(card.to_bytes())
+    return path
+
+
+def _next_steps(draft: Draft, invitation: Invitation, card: Card, out: Path) -> Iterator[str]:
+    client = shlex.quote(str(draft.path))
+    yield f"Wrote {draft.path}. Back up the private state, but never the masking keys."
+    for agreement in draft.settings.agreement:
+        if agreement.parent is None:
+            yield f"warning: `client run` fails on the agreement on {agreement.federation}: add `parent`, or delete it"
+    yield f"\nSend {out} to the parent. Every member will see your id and {card.member.examples} declared examples."
+    if invitation.parent.startswith("s3://"):
+        yield f"Ask the parent for your access key to {invitation.parent}, and set:"
+        location = {"AWS_ENDPOINT_URL": invitation.endpoint, "AWS_DEFAULT_REGION": invitation.region}
+        yield from (f"  export {name}={shlex.quote(value)}" for name, value in location.items() if value)
+        yield "  export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…"
+    yield f"Once admitted, keep `fedbucket client run {client}` running."
+    yield f"Decide on each study with `fedbucket approve {client}`."

@@ -1,0 +1,148 @@
+"""`fedbucket offer`."""
+
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from fedbucket.client.consortium.member import Member
+from fedbucket.client.consortium.offers import send_offers
+from fedbucket.deployment.cloud.terraform_root import FOLDER, Root
+from fedbucket.deployment.cloud.terraform_variables import require_one_data_bucket
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import check_identifier
+from fedbucket.studies.members import joining, offering
+from fedbucket.studies.members.joining import Draft
+from fedbucket.studies.members.ledger_index import LedgerIndex
+from fedbucket.studies.members.member_access import is_deployed, open_member
+from fedbucket.studies.members.offering import TableOffer
+from fedbucket.studies.members.table_overview import list_member_tables, list_stopped_studies
+from fedbucket.tables.formats.progress import show_reading
+from fedbucket.ui.cli.brief import echo_lines, format_notices, format_summary, wrap
+from fedbucket.ui.cli.consortium.deciding import confirm
+from fedbucket.ui.cli.consortium.table_options import PERSON, SAME_PERSONS, confirm_same_persons
+from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
+
+_COUNT = click.IntRange(1)
+
+
+@click.command(name="offer")
+@click.argument("client", type=FILE)
+@click.option("--table", "label", metavar="NAME", help="The name by which studies ask for it, as agreed.")
+@click.option("--data", metavar="PATH|URL", help="Your table or image collection.")
+@PERSON
+@SAME_PERSONS
+@click.option(
+    "--examples", type=_COUNT, metavar="N", help="Rows to declare  [default: the next of 100, 200, 500, 1,000, …]"
+)
+@click.option("--persons", type=_COUNT, metavar="N", help="Persons to declare, with --person  [default: likewise]")
+@click.option("--new-ledger", is_flag=True, help="Give it its own ledger: none of its persons is in your other tables.")
+@click.option("--budget", type=click.FloatRange(0, min_open=True), metavar="EPSILON", help="The ε of that ledger.")
+@click.option("--dataset", metavar="NAME", help="Its ledger  [default: yours; with --new-ledger, the table's name]")
+@click.option("--consortium", metavar="NAME", help="The consortium, if you have joined several.")
+@click.option("--retract", is_flag=True, help="End the offer. The table then answers no study of that name.")
+@click.option("--yes", is_flag=True, help="Confirm the declared size, or the retraction.")
+def command(
+    client: Path,
+    label: str | None,
+    data: str | None,
+    person: str | None,
+    same_persons: bool,
+    examples: int | None,
+    persons: int | None,
+    new_ledger: bool,
+    budget: float | None,
+    dataset: str | None,
+    consortium: str | None,
+    retract: bool,
+    yes: bool,
+) -> None:
+    """Offer a further table to a consortium, or list your tables.
+
+    CLIENT is a member's client.toml, to which the table is added. The parent gets a signed offer with the table's name
+    and a declared size, which ε does not cover. It can then propose studies with `start --table NAME`, and each still
+    needs your approval. Run the command again to declare another size. Without options, it lists your tables.
+    """
+    is_described = any([data, person, same_persons, examples, persons, new_ledger, budget, dataset])
+    if label is None and (is_described or retract):
+        raise click.UsageError("--table is missing: the name by which studies ask for the table")
+    if retract and is_described:
+        raise click.UsageError("--retract takes only --table, --consortium and --yes")
+    with plain_errors("secure", after="`fedbucket offer CLIENT` lists what is offered"), show_reading(sys.stderr):
+        member = open_member(client)
+        if label is None:
+            echo_lines(_list_tables(member))
+            return
+        check_identifier(label)
+        consortium = offering.choose_consortium(member.client.settings, consortium, str(client))
+        root = Root(client.parent / FOLDER)
+        has_root = root.read_record("client") is not None
+        draft = joining.draft_client(root.folder / "client.toml" if has_root else client, None, None)
+        if retract:
+            draft = _retract(member, draft, consortium, label, yes)
+        else:
+            offer = TableOffer(consortium, label, data, person, dataset, budget, new_ledger)
+            draft = offering.draft_offer(member, draft, offer, LedgerIndex.of_user(os.environ))
+            if persons is not None and draft.own.person is None:
+                raise click.UsageError("--persons needs --person, the column that identifies a person")
+            if has_root:
+                require_one_data_bucket(draft.settings)
+            confirm_same_persons(draft, same_persons)
+            draft = _offer(member, draft, offer, (examples, persons), yes)
+        _finish(client, draft, consortium, has_root)
+
+
+def _list_tables(member: Member) -> Iterator[str]:
+    for table in list_member_tables(member):
+        fields = {"Ledger": table.ledger, "Person": table.person or "not declared", "Offered": table.describe_use()}
+        yield from format_summary(f"{table.name}: {table.source}", fields)
+
+
+def _offer(member: Member, draft: Draft, offer: TableOffer, given: tuple[int | None, int | None], yes: bool) -> Draft:
+    """Show what is declared and, once it is confirmed, open the ledger and store the settings and the offer."""
+    draft, declared, found = offering.choose_size(draft, *given)
+    own, index = draft.own, LedgerIndex.of_user(os.environ)
+    sharing = [name for name, table in draft.settings.list_tables().items() if table.dataset == own.dataset]
+    others = ", ".join(name for name in sharing if name != draft.table)
+    ledger = f"{own.dataset!r}, " + (f"shared with the table {others}" if others else "for persons in no other table")
+    if own.budget is not None:
+        ledger += f"; ε = {own.budget.epsilon:g} for all its studies ({own.budget.in_words})"
+    fields = {
+        "Table": f"{own.data}: {found}",
+        "Person": own.person or "no column is declared",
+        "Ledger": ledger,
+        "Declared": f"{declared}. Every member will see that, and ε does not cover it.",
+    }
+    echo_lines(format_summary(f"Offer of {offer.label!r} to {offer.consortium}", fields))
+    echo_lines(format_notices(offering.list_offer_notices(member, draft, index)))
+    confirm(f"Declare {declared}? Another size needs --examples.", "--yes", yes, is_interactive())
+    offering.store_offer(member, draft, offer, declared, index, os.urandom)
+    return draft
+
+
+def _retract(member: Member, draft: Draft, consortium: str, label: str, yes: bool) -> Draft:
+    offering.require_offered(member, consortium, label)
+    confirm(
+        f"Retract {label!r} from {consortium}? Approved studies get nothing from it.", "--yes", yes, is_interactive()
+    )
+    return offering.retract_offer(member, draft, consortium, label)
+
+
+def _finish(client: Path, draft: Draft, consortium: str, has_root: bool) -> None:
+    """Send the offer unless functions do, and print what remains to be done."""
+    member = open_member(client)
+    echo_lines(format_notices(Notice("table-changed", text) for text in list_stopped_studies(member, draft.settings)))
+    if has_root:
+        step = "Deploy it with `fedbucket join INVITATION --apply`. Your functions then inform the parent."
+    elif is_deployed(member, consortium):
+        step = "Deploy it to your functions, which then inform the parent."
+    else:
+        try:
+            send_offers(member, consortium)
+            step = "The parent has been informed."
+        except (FedbucketError, OSError) as error:
+            step = f"The parent has not been informed yet: `fedbucket client run` retries ({error})."
+    echo_lines(wrap(f"Wrote {draft.path}. {step}"))

@@ -1,0 +1,24 @@
+"""The options by which `join` and `offer` declare a table's persons."""
+
+import click
+
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.visible import visible
+from fedbucket.studies.members.joining import Draft
+from fedbucket.studies.members.table_drafts import ask_about_persons
+from fedbucket.ui.cli.consortium.deciding import confirm
+from fedbucket.ui.cli.terminal import is_interactive
+
+PERSON = click.option(
+    "--person", metavar="COLUMN", help="The column that identifies a person. Studies that name another are refused."
+)
+SAME_PERSONS = click.option(
+    "--same-persons", is_flag=True, help="Confirm that it identifies the same persons as those of its ledger's tables."
+)
+
+
+def confirm_same_persons(draft: Draft, is_confirmed: bool) -> None:
+    """Return if the draft declares nothing new about the persons of two tables, or if a person confirms it."""
+    question = ask_about_persons(read_client(draft.path) if draft.path.exists() else None, draft)
+    if question is not None:
+        confirm(visible(question), "--same-persons", is_confirmed, is_interactive())

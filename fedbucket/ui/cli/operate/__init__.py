@@ -1,0 +1,1 @@
+"""The commands that deploy, monitor and maintain a party."""

@@ -1,0 +1,67 @@
+"""`fedbucket console`."""
+
+import subprocess
+import sys
+import webbrowser
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from threading import Event
+
+import click
+
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.stores import open_store
+from fedbucket.ui.cli.terminal import plain_errors
+
+PORT = click.IntRange(0, 65535)
+
+
+@click.command(name="console")
+@click.argument("source", metavar="(CLIENT | PARENT_URL)")
+@click.option("--port", type=PORT, default=0, help="The port on 127.0.0.1  [default: a free one]")
+@click.option("--no-browser", is_flag=True, help="Only print the link.")
+@click.option("--origin", metavar="URL", help="The https address under which your own proxy serves the console.")
+@click.option("--until-eof", is_flag=True, hidden=True)
+def command(source: str, port: int, no_browser: bool, origin: str | None, until_eof: bool) -> None:
+    """Propose, approve, follow and use studies in a browser.
+
+    CLIENT is a member's client.toml, and PARENT_URL the coordinator's bucket. The console listens on this machine only,
+    acts with your permissions and keeps no state. Whoever has its link can decide in your organisation's name.
+    """
+    if "://" not in source and not (source.endswith(".toml") and Path(source).is_file()):
+        raise click.UsageError(f"expected the URL of a parent bucket or a client.toml, got {source!r}")
+    with plain_errors("console"):
+        from fedbucket.ui.console.server import serve_console  # imports Flask
+
+        if "://" in source:
+            open_store(source)
+        else:
+            read_client(Path(source))
+        with serve_console(source, port, origin) as console, suppress(KeyboardInterrupt):
+            proxied = f" (through the proxy: {console.guard.origin}/?secret={console.guard.secret} )" if origin else ""
+            click.echo(f"The console is at {console.link}{proxied}")
+            if until_eof:
+                sys.stdin.read()
+                return
+            click.echo("Keep this link to yourself. Ctrl-C stops the console, and no study.")
+            if not no_browser:
+                webbrowser.open(console.issue_single_use_link())
+            Event().wait()
+
+
+@contextmanager
+def run_beside(client: Path, port: int, origin: str | None) -> Iterator[None]:
+    """Serve a member's console from a child process, which ends with this one even if that is killed.
+
+    In a thread, a review's preflight would share PyTorch's global state with the round that is being trained.
+    """
+    options = ["--port", str(port), "--until-eof", *(["--origin", origin] if origin else [])]
+    words = [sys.executable, "-P", "-m", "fedbucket", "console", str(client.absolute()), *options]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
+        assert child.stdout is not None, "it is a pipe"
+        if not (announcement := child.stdout.readline()):
+            raise FedbucketError("the console did not start: correct the error above, or leave out --console")
+        click.echo(announcement, nl=False)
+        yield

@@ -1,0 +1,32 @@
+"""`fedbucket keygen`."""
+
+import os
+from pathlib import Path
+
+import click
+
+from fedbucket.ui.cli.terminal import plain_errors
+
+
+@click.command(name="keygen")
+@click.argument("path", type=click.Path(path_type=Path))
+def command(path: Path) -> None:
+    """Generate a client's key for secure aggregation.
+
+    The private key is written to PATH, a new file that only its owner can read. Set it as `key` in the [[agreement]].
+    The public key is printed, for the client's entry in federation.toml. Use a key for one federation and destroy it
+    afterwards.
+    """
+    with plain_errors("secure"):
+        from fedbucket.client.masking.private_key import new_key  # its library comes with an extra
+
+        private, public = new_key()
+        try:
+            file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        except FileExistsError as error:
+            raise click.ClickException(
+                f"{path} exists: a key is never overwritten or reused; choose another path"
+            ) from error
+        with os.fdopen(file, "w") as out:
+            out.write(private)
+        click.echo(f'key = "{public}"')

@@ -1,0 +1,54 @@
+"""`fedbucket parent run`: the parent on a machine of one's own."""
+
+import logging
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from fedbucket.deployment.runtime.parent_side import deployed
+from fedbucket.deployment.self_hosted.parent_loop import (
+    find_study,
+    list_finished,
+    report_federations,
+    report_outcomes,
+    run_parent,
+)
+from fedbucket.protocol.endings import FAILED
+from fedbucket.protocol.errors import StoreUnavailable
+from fedbucket.protocol.settings import ParentSettings, read_toml, validate
+from fedbucket.ui.cli.naming import PARENT, NamingCommand
+from fedbucket.ui.cli.polling import EVERY
+from fedbucket.ui.cli.terminal import UNTIL, plain_errors
+
+
+@click.command(name="run", cls=NamingCommand)
+@PARENT
+@click.option("--once", is_flag=True, help="Poll once and exit, for cron.")
+@EVERY
+@UNTIL
+def command(parent: str, once: bool, every: int | None, until: str | None = None) -> None:
+    """Run the aggregator without cloud functions.
+
+    URL is a parent bucket, for example on S3-compatible storage, or a parent.toml. Each poll records new
+    updates, closes the rounds that are ready and aggregates them. It can run beside cloud functions, and it resumes
+    after an interruption. With a consortium in the bucket it keeps polling for new studies, unless --once or --until
+    is given.
+
+    Exits with 0 when every federation in the bucket has finished, and with 1 when all unfinished ones are blocked by
+    errors that a retry cannot fix. With --once, exits with 1 if anything failed. A federation that ended badly gives
+    the exit status of `fedbucket status`: 1, or 4 if a client was never averaged.
+    """
+    logging.basicConfig(format="%(asctime)s %(message)s")
+    logging.getLogger("fedbucket").setLevel(logging.INFO)
+    with plain_errors():
+        content = read_toml(Path(parent)) if Path(parent).is_file() else {"bucket": parent}
+        aggregator = deployed(validate(ParentSettings, content, parent))
+        finished_before = []
+        with suppress(StoreUnavailable):  # the polls report it, and retry
+            finished_before = list_finished(aggregator.store)
+        if not run_parent(aggregator, once=once, every=every, until=until):
+            raise SystemExit(FAILED)
+        if until is not None and (study := find_study(aggregator.store, until)) is not None:
+            raise SystemExit(report_federations(aggregator.store, [study]))
+        raise SystemExit(report_outcomes(aggregator.store, finished_before))

@@ -1,0 +1,79 @@
+"""`fedbucket prune`."""
+
+from collections.abc import Mapping, Sequence
+
+import click
+
+from fedbucket.deployment.self_hosted import retention
+from fedbucket.protocol.consortium.heartbeats import list_old_heartbeats
+from fedbucket.protocol.consortium.records import list_member_lists
+from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.public import newest_model
+from fedbucket.protocol.stores import ObjectInfo, PrunableStore, open_store
+from fedbucket.reports.runs.client_buckets import is_client_file
+from fedbucket.reports.runs.lookup import parent_bucket
+from fedbucket.ui.cli.naming import PARENT, NamingCommand, study_option
+from fedbucket.ui.cli.terminal import plain_errors
+from fedbucket.wording import count, ranges, size
+
+
+@click.command(name="prune", cls=NamingCommand)
+@PARENT
+@study_option("The study or federation. Without it, only old heartbeats are deleted.")
+@click.option("--before", type=click.IntRange(min=1), metavar="ROUND", help="Prune only rounds below this one.")
+@click.option("--keep", type=click.IntRange(min=1), metavar="NUMBER", help="Keep this many of the latest rounds.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation.")
+def command(parent: str, federation: str | None, before: int | None, keep: int | None, yes: bool) -> None:
+    """Delete the updates of closed rounds, and a consortium's old heartbeats.
+
+    URL is a parent bucket, or a run folder. Models, cohorts, summaries and receipts are kept, and so is
+    each client's newest update until the run finishes. Deletions are recorded first in rounds/R/pruned.json. `fedbucket
+    verify` then reports the round as "pruned", because its model cannot be recomputed. Rerun to resume after an
+    interruption.
+    """
+    if federation is None and (before, keep) != (None, None):
+        raise click.UsageError("name the study to prune with --study NAME")
+    if federation is not None and (before is None) == (keep is None):
+        raise click.UsageError("pass either --before ROUND or --keep NUMBER to select the rounds to prune")
+    with plain_errors():
+        if is_client_file(parent):
+            raise click.UsageError("--parent: expected a parent bucket; a client runs `fedbucket client prune`")
+        if federation is not None:
+            store, name = parent_bucket(parent, federation)
+            first = before if before is not None else (newest_model(store, name) or 0) - (keep or 0)
+            _prune(store, name, first, list(filter(None, [consortium_of(name)])), yes)
+            return
+        store = open_store(parent) if "://" in parent else parent_bucket(parent, None)[0]
+        consortiums = [folder for folder in store.folders() if list_member_lists(store, folder)]
+        if not consortiums:
+            raise click.UsageError("name the study to prune with --study NAME")
+        _prune(store, None, 0, consortiums, yes)
+
+
+def _prune(store: PrunableStore, name: str | None, first: int, consortiums: Sequence[str], yes: bool) -> None:
+    """Remove the updates of `name` in rounds below `first`, and old heartbeats, after one confirmation."""
+    found = retention.list_removable_updates(store, name, first) if name else {}
+    heartbeats = [info for consortium in consortiums for info in list_old_heartbeats(store, consortium)]
+    if not found and not heartbeats:
+        reason = f"no closed round below {max(first, 0)} has updates that can be pruned"
+        click.echo(f"nothing to remove: {reason if name else 'no party has more than its newest heartbeat'}")
+        return
+    if found:
+        click.echo(f"{_amount(found)} of {name} in {store.url} would be removed: models, cohorts, receipts stay")
+    if heartbeats:
+        click.echo(f"{count(len(heartbeats), 'old heartbeat')} would be removed: each party's newest stays")
+    if not yes:
+        click.confirm("Remove them?", abort=True)
+    for round_, updates in found.items():
+        click.echo(f"round {round_:>3}  {retention.prune(store, name or '', round_, updates)} removed")
+    if heartbeats:
+        removed = retention.remove_heartbeats(store, heartbeats)
+        click.echo(f"heartbeats  {removed} removed")
+        if removed < len(heartbeats):
+            click.echo("warning: the bucket refuses to delete the others: check your permissions", err=True)
+
+
+def _amount(found: Mapping[int, Sequence[ObjectInfo]]) -> str:
+    sizes = [update.size for updates in found.values() for update in updates]
+    rounds = f"{'round' if len(found) == 1 else 'rounds'} {ranges(list(found))}"
+    return f"{len(sizes)} update{'s' * (len(sizes) > 1)} ({size(sum(sizes))}) of {rounds}"

@@ -1,0 +1,42 @@
+"""`fedbucket stop`."""
+
+import click
+
+from fedbucket.reports.runs.lookup import parent_bucket
+from fedbucket.studies.monitor.stopping import ask_to_stop, describe_ending, stop_federation
+from fedbucket.ui.cli.naming import PARENT, STUDY, NamingCommand
+from fedbucket.ui.cli.terminal import is_interactive, plain_errors
+
+_PENDING = (
+    "The aggregator commits the final model at its next sweep, after a round that was already closing. "
+    "`fedbucket status` shows when it has."
+)
+
+
+@click.command(name="stop", cls=NamingCommand)
+@PARENT
+@STUDY
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+def command(parent: str, federation: str | None, yes: bool) -> None:
+    """End a running federation early.
+
+    Clients start no new release, the open round is discarded, and the last
+    aggregated model becomes the final one. A round whose cohort is already frozen is completed first. Budget that was
+    spent stays spent, and a stopped federation cannot be resumed.
+    """
+    if "://" not in parent:
+        raise click.UsageError("--parent: expected the URL of a parent bucket; for a folder, file:///…")
+    with plain_errors(after="rerun the command to complete the stop"):
+        store, name = parent_bucket(parent, federation)
+        if (ended := describe_ending(store, name)) is not None:
+            click.echo(f"{name} has already ended: {ended}")
+            return
+        if not yes:
+            if not is_interactive():
+                raise click.UsageError("stopping cannot be undone: confirm it with --yes")
+            click.confirm(ask_to_stop(name), abort=True)
+        denied = stop_federation(store, name, parent)
+        click.echo(f"{name}: stop requested. Clients start no new release.")
+        if denied:
+            click.echo(f"The final model could not be committed from here: {denied}", err=True)
+        click.echo(f"{name}: {ended}" if (ended := describe_ending(store, name)) else _PENDING)

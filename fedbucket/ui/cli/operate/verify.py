@@ -1,0 +1,62 @@
+"""`fedbucket verify`."""
+
+import json
+from collections.abc import Iterator
+from dataclasses import asdict
+from hashlib import file_digest
+from itertools import chain
+
+import click
+
+from fedbucket.aggregator import inspection
+from fedbucket.aggregator.public_view import can_read_rounds
+from fedbucket.aggregator.study_view import is_copy
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import find
+from fedbucket.protocol.errors import AccessDenied
+from fedbucket.protocol.records import Finished
+from fedbucket.protocol.stores import Store
+from fedbucket.reports.runs.client_buckets import is_client_file
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.lookup import is_bucket, parent_bucket, run_path
+from fedbucket.ui.cli.naming import RUN, STUDY, NamingCommand
+from fedbucket.ui.cli.terminal import plain_errors
+
+
+@click.command(name="verify", cls=NamingCommand)
+@RUN
+@STUDY
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def command(run: str, federation: str | None, as_json: bool) -> None:
+    """Recompute every round and compare the models.
+
+    RUN is a run folder or its name under runs/. Admission, cohort and model of each round
+    are recomputed from the clients' uploads. Exits with 1 if any differ. A round whose updates were deleted by
+    `fedbucket prune` is reported as "pruned" and does not fail.
+    """
+    with plain_errors():
+        store, name = parent_bucket(run, federation)
+        if not can_read_rounds(store, name) or (is_client_file(run) and is_copy(store, name)):
+            raise AccessDenied(f"{name} cannot be verified from here: only the parent can read all updates and rounds/")
+        verdicts = []
+        for verdict in chain(inspection.verify(store, name), _other_copy(run, store, name)):
+            verdicts.append(verdict)
+            if not as_json:
+                click.echo(f"round {verdict.round:>3}  {verdict.verdict:<4}  {verdict.detail}")
+        bad, pruned = (sum(verdict.verdict == kind for verdict in verdicts) for kind in ("bad", "pruned"))
+        rows = {"federation": name, "bad": bad, "pruned": pruned, "rounds": [asdict(verdict) for verdict in verdicts]}
+        rounds = len({verdict.round for verdict in verdicts})  # the last may have a verdict on the run's end, too
+        counts = f"{rounds} rounds, {bad} bad" + (f", {pruned} pruned" if pruned else "")
+        click.echo(json.dumps(rows, indent=2) if as_json else counts)
+        if bad:
+            raise SystemExit(1)
+
+
+def _other_copy(run: str, store: Store, federation: str) -> Iterator[inspection.Verdict]:
+    """Yield a verdict if a finished run's model.safetensors, which people load, is not its last model."""
+    finished = find(store, str(keys.Finished(federation)), Finished)
+    if is_bucket(run) or finished is None or not (copy := RunFolder(run_path(run)).model).exists():
+        return
+    with copy.open("rb") as file:
+        if file_digest(file, "sha256").hexdigest() != finished.sha256:
+            yield inspection.Verdict(finished.round - 1, "bad", f"{copy} differs from model {finished.round}")

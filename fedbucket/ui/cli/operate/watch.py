@@ -1,0 +1,115 @@
+"""`fedbucket watch`."""
+
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from math import isfinite
+from shutil import get_terminal_size
+from textwrap import wrap
+from typing import NoReturn
+
+import click
+
+from fedbucket.learners.results.comparison import metric_order
+from fedbucket.protocol.endings import AS_INTENDED
+from fedbucket.protocol.records import Metrics
+from fedbucket.reports.runs.lookup import parent_bucket, recorded, run_folder
+from fedbucket.reports.runs.watch import View, Watch, choose_poll_interval
+from fedbucket.studies.monitor.overview import describe_own_part
+from fedbucket.studies.monitor.status_text import status_table
+from fedbucket.ui.cli.naming import RUN, STUDY, NamingCommand
+from fedbucket.ui.cli.terminal import plain_errors
+from fedbucket.wording import duration, label, metric
+
+_FROM_THE_TOP = "\x1b[H\x1b[J"  # and nothing below
+_BARS = "▁▂▃▄▅▆▇█"
+_CURVE = 40  # rounds that a curve has room for
+
+
+@click.command(name="watch", cls=NamingCommand)
+@RUN
+@STUDY
+@click.option("--once", is_flag=True, help="Print once and exit.")
+@click.option("--web", is_flag=True, help="Serve a live report page on localhost.")
+def command(run: str, federation: str | None, once: bool, web: bool) -> None:
+    """Follow clients, metrics and ε until the run ends.
+
+    RUN is a run folder, its name under runs/, or a client.toml. Ctrl-C exits without
+    stopping the run. Prints once if output is not a terminal. For a finished run, the exit status is that of
+    `fedbucket run`.
+    """
+    if once and web:
+        raise click.UsageError("expected --once or --web: the page is served until Ctrl-C")
+    with plain_errors("report" if web else None):
+        store, name = parent_bucket(run, federation)
+        watch = Watch(store, name, run_folder(run))
+        pause = choose_poll_interval(store)
+        if web:
+            _serve(run, federation, pause)
+        live = sys.stdout.isatty() and not once
+        try:
+            while True:
+                view = watch.poll()
+                own = describe_own_part(run, store, name)
+                click.echo(_FROM_THE_TOP + _fitting(view, own) if live else "\n".join([in_words(view), *own]))
+                if not live or view.status.finished:
+                    break
+                time.sleep(pause)
+        except KeyboardInterrupt:  # the way to end it: nothing was interrupted
+            raise SystemExit(AS_INTENDED) from None
+        raise SystemExit(view.status.outcome.exit_status if view.status.outcome else AS_INTENDED)
+
+
+def _serve(run: str, federation: str | None, pause: int) -> NoReturn:
+    """Serve the page until Ctrl-C."""
+    from fedbucket.reports.render.serving import page_server  # here and not above: it imports Jinja
+
+    with page_server(lambda: recorded(run, federation), 5 * pause) as server:
+        click.echo(f"open http://127.0.0.1:{server.server_port}/ (Ctrl-C stops the server)")
+        with suppress(KeyboardInterrupt):
+            server.serve_forever()
+    raise SystemExit(AS_INTENDED)
+
+
+def in_words(view: View, by_state: bool = False) -> str:
+    """Return the view as lines: the round and its clients, then each metric's curve, ε, and the time left."""
+    lines = [status_table(view.status, by_state), *_curves(view.metrics)]
+    if view.privacy:
+        lines.append(f"privacy: a client that answered every round has spent {view.privacy}")
+    if view.interrupted:
+        lines.append("interrupted: `fedbucket run` resumes it")
+    elif view.left is not None:
+        lines.append(f"about {duration(view.left)} left at the current pace")
+    return "\n".join(lines)
+
+
+def _curves(metrics: Mapping[int, Metrics]) -> list[str]:
+    lines = []
+    for name in metric_order({name for each in metrics.values() for name in each}):
+        values = [each[name] for each in metrics.values() if name in each]
+        lines.append(f"{label(name)} {metric(name, values[-1])}  {curve(values[-_CURVE:])}")
+    return lines
+
+
+def curve(values: Sequence[float]) -> str:
+    """Return a bar a value, the least being the lowest; a gap for what is not finite."""
+    finite = [value for value in values if isfinite(value)]
+    low, high = min(finite, default=0.0), max(finite, default=0.0)
+    steps = (len(_BARS) - 1) / (high - low) if high > low else 0.0
+    return "".join(_BARS[round(steps * (value - low))] if isfinite(value) else " " for value in values)
+
+
+def _fitting(view: View, own: Sequence[str] = ()) -> str:
+    """Return what fits a terminal, with long lines folded: what scrolls could not be drawn over."""
+    size = get_terminal_size()
+    footer = _folded("\n".join(own), size.columns)
+    room = size.lines - 2 - len(footer)
+    lines = _folded(in_words(view), size.columns)
+    if len(lines) > room:
+        lines = _folded(in_words(view, by_state=True), size.columns)
+    return "\n".join([*lines[:room], *footer])
+
+
+def _folded(text: str, columns: int) -> list[str]:
+    return [part for line in text.splitlines() for part in wrap(line, columns - 1, subsequent_indent="    ")]

@@ -1,0 +1,1 @@
+"""The commands that report, compare, export and use a study's results."""

@@ -1,0 +1,42 @@
+"""`fedbucket report`."""
+
+import json
+from pathlib import Path
+
+import click
+
+from fedbucket.reports.render.text import describe_answer
+from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.reports.runs.lookup import is_bucket, recorded, run_path
+from fedbucket.ui.cli.naming import RUN, STUDY, NamingCommand
+from fedbucket.ui.cli.terminal import plain_errors
+
+
+@click.command(name="report", cls=NamingCommand)
+@RUN
+@STUDY
+@click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="The page  [default: RUN/report.html]")
+@click.option("--json", "as_json", is_flag=True, help="Print the report's data instead.")
+def command(run: str, federation: str | None, out: Path | None, as_json: bool) -> None:
+    """Write the HTML report of a run.
+
+    RUN is a run folder, its name under runs/, or a client.toml. It prints the answer and its warnings. A
+    bucket's report has no baselines and no client's ledger.
+    """
+    with plain_errors(None if as_json else "report"):
+        if not is_bucket(run):
+            out = out or RunFolder(run_path(run)).report
+        elif out is None and not as_json:
+            raise click.UsageError("for a bucket name the page with --out FILE.html, or use --json")
+        found = recorded(run, federation)
+        if not found.finished:
+            click.echo("the run has not finished: the page shows what its parent bucket holds so far", err=True)
+        if as_json or out is None:
+            click.echo(json.dumps({"summary": found.summary, "rounds": found.rounds}, indent=2))
+        else:
+            from fedbucket.reports.render.serving import render_recorded  # imports Jinja, which --help does not need
+
+            out.write_text(render_recorded(found), encoding="utf-8")
+            for line in describe_answer(found.result) if found.finished else ():
+                click.echo(line, err=True)
+            click.echo(out)

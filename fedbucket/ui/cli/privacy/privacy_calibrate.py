@@ -1,0 +1,218 @@
+"""`fedbucket privacy calibrate`."""
+
+import json
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from fedbucket.client.privacy.accounting import GaussianRelease, calibrate_multiplier, calibrate_sampled, epsilon
+from fedbucket.client.privacy.mechanisms.dp_sgd import count_steps
+from fedbucket.client.privacy.ou import DEFAULT_THETA, DEFAULT_TIME, calibrate
+from fedbucket.client.privacy.step_noise import StepNoise
+from fedbucket.protocol.privacy.checks import positive
+from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, in_words
+from fedbucket.protocol.privacy.sensitivity import client_sensitivity, one_step_sensitivity
+from fedbucket.protocol.settings import MAX_ROUNDS
+from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, honest_noises
+from fedbucket.ui.cli.terminal import plain_errors
+
+_LARGE_EPSILON = 10  # above, the guarantee says little: an attacker's odds may change by a factor of e^10
+
+
+@click.command(name="calibrate")
+@click.option("--epsilon", "target", type=float, required=True, help="ε of all rounds together.")
+@click.option("--delta", type=float, required=True, help="δ of the guarantee.")
+@click.option("--rounds", type=click.IntRange(1, MAX_ROUNDS), required=True, help="Releases that share the budget.")
+@click.option("--clip-norm", type=float, required=True, help="L2 bound C on the update, or on one example's gradient.")
+@click.option(
+    "--unit", type=click.Choice(["client", "example"]), default="client", show_default=True, help="What is protected."
+)
+@click.option("--examples", type=click.IntRange(min=1), help="Unit example: declared number of examples.")
+@click.option("--learning-rate", type=float, help="Unit example: learning rate.")
+@click.option("--theta", type=float, default=DEFAULT_THETA, show_default=True, help="θ, the rate of reversion.")
+@click.option("--time", type=float, default=DEFAULT_TIME, show_default=True, help="t, how long the process runs.")
+@click.option("--clients", type=click.IntRange(min=1), help="With secure aggregation or DP-SGD: number of clients.")
+@click.option("--quorum", type=click.IntRange(min=1), help="With secure aggregation: the quorum; all, if left out.")
+@click.option(
+    "--colluding", type=click.IntRange(min=0), default=1, show_default=True, help="Maximum number of colluding clients."
+)
+@click.option(
+    "--sampling-probability",
+    type=click.FloatRange(0, 1, min_open=True),
+    help="Calibrate DP-SGD, with this share of a client's examples in each step.",
+)
+@click.option("--local-epochs", type=click.IntRange(min=1), help="DP-SGD: epochs per round.  [default: 1]")
+@click.option("--weights", type=click.IntRange(min=1), help="DP-SGD: number of trained weights.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def command(
+    target: float,
+    delta: float,
+    rounds: int,
+    clip_norm: float,
+    unit: str,
+    examples: int | None,
+    learning_rate: float | None,
+    theta: float,
+    time: float,
+    clients: int | None,
+    quorum: int | None,
+    colluding: int,
+    as_json: bool,
+    sampling_probability: float | None = None,
+    local_epochs: int | None = None,
+    weights: int | None = None,
+) -> None:
+    """Compute the noise needed for a given ε and δ.
+
+    Prints the noise parameters (z, σ, a, s) and the ε after each round. Unit client replaces one client's whole data
+    set: Δ = 2C. Unit example adds or removes one example, with one full-batch step per round: Δ = ηC/n. With --clients,
+    also prints each client's share of the noise under secure aggregation, for several quorums.
+
+    With --sampling-probability it calibrates DP-SGD, for --clients with --examples each. Add --weights and the
+    --learning-rate of plain SGD to be warned of noise that would swamp the model.
+    """
+    with plain_errors():
+        if sampling_probability is not None:
+            _refuse_other_mechanisms_options(unit)
+            if examples is None:
+                raise click.UsageError("DP-SGD: --examples missing: the noise is divided by the expected batch")
+            steps = rounds * count_steps(local_epochs or 1, sampling_probability)
+            noise = StepNoise(
+                calibrate_sampled(target, delta, sampling_probability, steps),
+                positive("--clip-norm", clip_norm),
+                steps,
+                clients or 1,
+                batch=sampling_probability * examples * (clients or 1),
+                step_size=None if learning_rate is None else positive("--learning-rate", learning_rate),
+            )
+            click.echo(_describe_dp_sgd(noise, target, delta, examples, weights, as_json))
+            return
+        if local_epochs or weights:
+            raise click.UsageError("--local-epochs and --weights are for DP-SGD: add --sampling-probability")
+        adjacency = "replace-one" if unit == "client" else "add-or-remove"
+        if unit == "client":
+            if examples is not None or learning_rate is not None:
+                raise click.UsageError("unit client takes neither --examples nor --learning-rate: Δ = 2C")
+            sensitivity = client_sensitivity(clip_norm)
+        elif examples is None or learning_rate is None:
+            missing = [
+                name for name, value in (("--examples", examples), ("--learning-rate", learning_rate)) if value is None
+            ]
+            raise click.UsageError(
+                f"unit example: {' and '.join(missing)} missing: Δ = ηC/n, one full-batch step per round"
+            )
+        else:
+            sensitivity = one_step_sensitivity(learning_rate, clip_norm, examples, "add-or-remove")
+        if quorum is not None and quorum > (clients or 0):
+            raise click.UsageError(f"--quorum {quorum}: expected --clients, and a quorum no larger than that")
+        multiplier = calibrate_multiplier(target, delta, rounds)
+        process = calibrate(multiplier, sensitivity, theta, time)
+        found = {
+            "unit": unit,
+            "adjacency": adjacency,
+            "delta": delta,
+            "epsilon": epsilon([GaussianRelease(multiplier)] * rounds, delta),
+            "noise_multiplier": multiplier,
+            "sensitivity": sensitivity,
+            "sigma": process.sigma,
+            "contraction": process.contraction,
+            "noise_sd": process.noise_sd,
+            "examples": examples,
+            "epsilon_by_round": [gaussian_epsilon(number**0.5 / multiplier, delta) for number in range(1, rounds + 1)],
+        }
+        if clients is not None:
+            found["shares"] = _shares(clients, quorum or clients, colluding, multiplier, rounds, delta)
+        click.echo(json.dumps(found, indent=2) if as_json else _table(found))
+
+
+def _refuse_other_mechanisms_options(unit: str) -> None:
+    context = click.get_current_context()
+    names = ["theta", "time", "quorum", "colluding", *(["unit"] if unit == "client" else [])]
+    if given := [f"--{name}" for name in names if context.get_parameter_source(name) != ParameterSource.DEFAULT]:
+        raise click.UsageError(f"DP-SGD protects one example, without secure aggregation: leave out {', '.join(given)}")
+
+
+def _describe_dp_sgd(
+    noise: StepNoise, target: float, delta: float, examples: int, weights: int | None, as_json: bool
+) -> str:
+    warnings = noise.list_warnings(weights)
+    if as_json:
+        guarantee = {"unit": "example", "adjacency": "add-or-remove", "delta": delta, "epsilon": target}
+        sizes = {"noise_multiplier": noise.multiplier, "steps": noise.steps, "noise_sd": noise.sd, "drift": noise.drift}
+        ratio = noise.signal_to_noise(weights) if weights else None
+        return json.dumps(guarantee | sizes | {"signal_to_noise": ratio, "warnings": warnings}, indent=2)
+    lines = [
+        f"ε = {target:g} after {noise.steps} steps of DP-SGD ({in_words('example', 'add-or-remove', delta)})",
+        f"  z  noise multiplier     {noise.multiplier:.6g}",
+        f"  s  noise per coordinate {noise.sd:.6g}, in a step's mean gradient",
+    ]
+    if weights:
+        lines.append(
+            f"  L2 norm of that noise   {noise.sd * weights**0.5:.6g}; of the gradient, at most {noise.clip_norm:g}"
+        )
+    if noise.drift is not None:
+        lines.append(f"  noise on a final weight {noise.drift:.6g}")
+    return "\n".join(lines + [f"  warning: {each}" for each in warnings] + _warn_of_weakness(target, delta, examples))
+
+
+def _shares(
+    clients: int, quorum: int, colluding: int, multiplier: float, rounds: int, delta: float
+) -> list[dict[str, Any]]:
+    """Return what each quorum from `quorum` on gives; raises ValueError if that one allows no secure aggregation."""
+    secure, found = SecureAggregation(colluding=colluding), []
+    if mistakes := list(secure.contradictions(clients, quorum)):
+        raise ValueError("\n".join(mistakes))
+    for each in range(quorum, clients + 1):
+        threshold = secure.best_threshold(clients, each)
+        noises = honest_noises(clients, each, colluding, threshold)
+        alone = gaussian_epsilon((rounds * noises) ** 0.5 / multiplier, delta)
+        found.append(
+            {
+                "clients": clients,
+                "quorum": each,
+                "colluding": colluding,
+                "threshold": threshold,
+                "noises": noises,
+                "share": noises**-0.5,
+                "epsilon_if_masks_fail": alone,
+            }
+        )
+    return found
+
+
+def _table(found: dict[str, Any]) -> str:
+    unit = in_words(found["unit"], found["adjacency"], found["delta"])
+    rounds = found["epsilon_by_round"]
+    lines = [
+        f"ε = {found['epsilon']:.6g} after {len(rounds)} rounds ({unit})",
+        f"  z  noise multiplier     {found['noise_multiplier']:.6g}",
+        f"  Δ  L2 sensitivity       {found['sensitivity']:.6g}",
+        f"  σ  diffusion            {found['sigma']:.6g}",
+        f"  a  contraction          {found['contraction']:.6g}",
+        f"  s  noise per coordinate {found['noise_sd']:.6g}",
+        "  ε after each round      " + " ".join(f"{value:.3g}" for value in rounds),
+    ]
+    lines += [_quorum(share, unit) for share in found.get("shares", ())]
+    return "\n".join(lines + _warn_of_weakness(found["epsilon"], found["delta"], found["examples"]))
+
+
+def _warn_of_weakness(total: float, delta: float, examples: int | None) -> list[str]:
+    lines = []
+    if total > _LARGE_EPSILON:
+        lines.append(
+            f"  warning: ε above {_LARGE_EPSILON} is a weak guarantee; use more noise, fewer rounds, or unit example"
+        )
+    if examples is not None and delta * examples >= 1:
+        lines.append(
+            f"  warning: δ is not below 1/{examples}: publishing one of {examples} rows would satisfy this guarantee"
+        )
+    return lines
+
+
+def _quorum(share: dict[str, Any], unit: str) -> str:
+    return (
+        f"  {share['quorum']} of {share['clients']} clients, {share['colluding']} colluding: {share['noises']} noises "
+        f"in every sum, each {share['share']:.3g} of it; threshold {share['threshold']}; if secure aggregation fails, "
+        f"ε = {share['epsilon_if_masks_fail']:.4g} ({unit})"
+    )

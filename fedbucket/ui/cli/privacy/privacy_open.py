@@ -1,0 +1,55 @@
+"""`fedbucket privacy open`."""
+
+import os
+from pathlib import Path
+
+import click
+
+from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.client.ledger.other_units import describe_other_unit_spending
+from fedbucket.client.ledger.without_dp import describe_without_dp, list_without_dp
+from fedbucket.client.private_state import require_state
+from fedbucket.client.table_choice import select_named_table
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.settings.client import DEFAULT_TABLE
+from fedbucket.protocol.stores.create_only import require_create_only
+from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
+
+
+@click.command(name="open")
+@click.argument("client", type=FILE)
+@click.option("--table", metavar="NAME", help="The table whose ledger it is  [default: that of `data`]")
+@click.option("--yes", is_flag=True, help="Skip the confirmation if a ledger of another unit exists.")
+def command(client: Path, yes: bool = False, table: str | None = None) -> None:
+    """Create the privacy ledger of a data set.
+
+    Run this once for the data set of CLIENT (a client.toml). It first checks that private state supports conditional
+    writes. Restore a lost ledger from a backup and never create a new one: released updates stay released.
+    """
+    with plain_errors():
+        settings = select_named_table(read_client(client), table or DEFAULT_TABLE)
+        if settings.budget is None:
+            raise SettingsError(str(client), ["budget: expected a [budget] section: unit, adjacency, epsilon, delta"])
+        state = require_state(client, settings)
+        if earlier := describe_other_unit_spending(state, settings.budget):
+            _confirm(earlier, yes)
+        require_create_only(state, "", os.urandom(6).hex())
+        Ledger(state, settings.dataset).open(settings.budget.unit, settings.budget.adjacency, os.urandom(32))
+        click.echo(
+            f"the privacy ledger of data set {settings.dataset!r} is open in {state.url}: its unit is permanently one "
+            f"{settings.budget.unit} ({settings.budget.adjacency}); the budget is ε = {settings.budget.epsilon:g} in "
+            f"total (δ = {settings.budget.delta:g})"
+        )
+        if uncovered := describe_without_dp(list_without_dp(state, settings.dataset)):
+            click.echo(uncovered)
+
+
+def _confirm(earlier: list[str], yes: bool) -> None:
+    click.echo("\n  ".join(["This private state has ledgers of another unit:", *earlier]))
+    click.echo("The new ledger will not count that spending, although it may concern the same people.")
+    if yes:
+        return
+    if not is_interactive():
+        raise click.ClickException("no ledger was opened: confirm with --yes")
+    click.confirm("Open it anyway?", abort=True)

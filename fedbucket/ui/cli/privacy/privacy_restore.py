@@ -1,0 +1,36 @@
+"""`fedbucket privacy restore`."""
+
+from pathlib import Path
+
+import click
+
+from fedbucket.studies.budget.balances import read_balances
+from fedbucket.studies.budget.restoration import ask_to_restore, find_uncharged, restore_charges
+from fedbucket.studies.members.member_access import open_member
+from fedbucket.ui.cli.consortium.deciding import APPROVER, confirm, name_approver
+from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
+
+
+@click.command(name="restore")
+@click.argument("client", type=FILE)
+@click.option("--yes", is_flag=True, help="Skip the confirmation.")
+@APPROVER
+def command(client: Path, yes: bool, approver: str | None) -> None:
+    """Charge the studies that a restored ledger has lost.
+
+    CLIENT is a member's client.toml. Its ledgers are compared with its own decisions and updates in the parent bucket.
+    Each study with missing charges is charged its whole approved cost, even beyond the budget, and the member withdraws
+    from it. A relayed member restores what its function has found.
+    """
+    with plain_errors("secure", after="rerun the command to complete the restoration"):
+        member = open_member(client)
+        if studies := find_uncharged(member):
+            confirm(ask_to_restore(studies), "--yes", yes, is_interactive())
+        else:
+            is_relayed = any(membership.relayed for membership in member.client.settings.consortium)
+            click.echo("No missing charge was found" + ", as of the function's last sweep" * is_relayed + ".")
+        for study in studies:
+            restore_charges(member, study, name_approver(approver))
+            click.echo(f"{study.federation}: {study.approved_rounds} rounds are charged")
+        for balance in read_balances(member):
+            click.echo(f"budget of {balance.title}: {balance}")

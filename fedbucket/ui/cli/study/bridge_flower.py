@@ -1,0 +1,37 @@
+"""`fedbucket bridge flower`."""
+
+from pathlib import Path
+
+import click
+
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.studies.create.bridges import flower_task
+from fedbucket.ui.cli.terminal import plain_errors
+
+
+@click.command(name="flower")
+@click.argument("app", metavar="MODULE:APP", default="")
+@click.option(
+    "--out",
+    type=click.Path(dir_okay=False, path_type=Path),
+    default="task.py",
+    show_default=True,
+    help="Task file to write.",
+)
+def command(app: str, out: Path) -> None:
+    """Wrap a Flower ClientApp as a task.
+
+    MODULE:APP names the app as in pyproject.toml, such as quickstart.client_app:app. Run this in the folder of that
+    pyproject.toml: its run config is copied into the task. A NumPyClient becomes a NumPy task, which needs no PyTorch.
+    Differential privacy is supported only with unit "client".
+    """
+    with plain_errors():
+        task = flower_task(app, Path("pyproject.toml"))
+        if out.exists():
+            raise SettingsError(str(out), ["already exists and was not changed: name another file with --out"])
+        with out.open("x", encoding="utf-8") as file:  # never over a task that somebody has changed
+            file.write(task)
+        click.echo(
+            f'{out}\n\nnext: name it in each client.toml, with the node config of that client:\ntask = "../{out.name}"'
+        )
+        click.echo('data = "partition-id=0 num-partitions=2"')

@@ -1,0 +1,181 @@
+"""`fedbucket check`."""
+
+import json
+import shutil
+import sys
+from pathlib import Path
+from textwrap import indent
+from typing import Any
+
+import click
+
+from fedbucket.client.data import choose_download_scratch, client_source
+from fedbucket.client.holdout_key import preview_holdout_key
+from fedbucket.client.table_choice import select_named_table, select_table
+from fedbucket.deployment.runtime.sites import open_site
+from fedbucket.extras import require_extra
+from fedbucket.files import private_scratch, replacing
+from fedbucket.learners.kinds import task_needs_torch
+from fedbucket.learners.site import SiteAccess
+from fedbucket.learners.sums.scale import judge_size
+from fedbucket.protocol.errors import FedbucketError, SettingsError
+from fedbucket.protocol.privacy.statement import NOT_NOISED
+from fedbucket.protocol.settings import (
+    ClientSettings,
+    FederationSettings,
+    FileFormat,
+    read_client,
+    read_federation,
+)
+from fedbucket.protocol.settings.reading import read_toml
+from fedbucket.protocol.stores.urls import in_bucket
+from fedbucket.protocol.visible import is_visible, visible
+from fedbucket.reports.runs.folder import find_client_files
+from fedbucket.studies.check.agreed_settings import find_agreed_settings, find_task_file
+from fedbucket.studies.check.preflight import run_preflight
+from fedbucket.studies.check.table_check import check_table, describe_findings, describe_verdict
+from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.detect.file_section import format_declaration, place_headings, update_declaration
+from fedbucket.tables.formats.progress import show_reading
+from fedbucket.tables.formats.sources import Source
+from fedbucket.ui.cli.naming import study_option
+from fedbucket.ui.cli.terminal import FILE, plain_errors
+from fedbucket.wording import some
+
+
+@click.command(name="check")
+@click.argument("client", type=FILE)
+@study_option(metavar="NAME|FILE", help="The federation's or study's name, or its federation.toml.")
+@click.option("--table", metavar="NAME", help="Which of your tables  [default: the one that answers the study]")
+@click.option("--fix", is_flag=True, help="Write the detected [file] section into CLIENT, then check again.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def command(client: Path, federation: str | None, as_json: bool, fix: bool = False, table: str | None = None) -> None:
+    """Check your data and the task before training.
+
+    CLIENT is a client.toml, or a federation.toml for all of its clients in clients/. A table is checked against the
+    agreed [table] schema, and a PyTorch or NumPy task gets the preflight of `run`. The settings are read from the
+    parent bucket, or, before the start, from federation.toml beside or above CLIENT. In a consortium, the default is
+    the newest study. Nothing is sent. The output is computed without noise, so keep it private. Exits with 1 if a check
+    fails.
+    """
+    with plain_errors(), show_reading(sys.stderr):
+        if not _is_federation(client):
+            found, lines = _check_client(client, federation, fix, table)
+        elif federation is None and table is None:
+            found, lines = _check_federation(client, fix)
+        else:
+            raise click.UsageError(
+                f"{client} is a federation.toml: leave out --study and --table, or name a client.toml"
+            )
+        click.echo(_as_json(found) if as_json else visible("\n".join(lines)))
+        if not found["fits"]:
+            raise SystemExit(1)
+
+
+def _is_federation(path: Path) -> bool:
+    content = read_toml(path)
+    return "id" not in content and not content.keys().isdisjoint({"rounds", "round", "client"})
+
+
+def _refuse_script_study(settings: FederationSettings) -> None:
+    if settings.is_external:
+        problem = 'has trainer = "external": only your own code can check its data and model'
+        raise SettingsError(settings.name, [f"{problem}. Try your script with `fedbucket emulate`"])
+
+
+def _check_federation(path: Path, fix: bool) -> tuple[dict[str, Any], list[str]]:
+    """Return the findings of every client on the roster. One client's error does not hide the others'."""
+    settings = read_federation(path)
+    _refuse_script_study(settings)
+    if not (path.resolve().parent / "clients").is_dir():
+        advice = "expected the clients' files in clients/ beside it. To check your own: fedbucket check client.toml"
+        raise SettingsError(str(path), [f"{advice} --study {path}"])
+    clients, lines = [], []
+    for client, file in find_client_files(path, settings).items():
+        try:
+            found, own_lines = _check_client(file, str(path.resolve()), fix)
+        except FedbucketError as error:
+            found = {"client": client, "federation": settings.name, "fits": False, "error": str(error)}
+            own_lines = [f"problem: {error}"]
+        clients.append(found)
+        lines += [f"{client}:", indent("\n".join(line for line in own_lines if line != NOT_NOISED), "  ")]
+    unfit = [found["client"] for found in clients if not found["fits"]]
+    verdict = f"every client is ready for {settings.name}"
+    if unfit:
+        verdict = f"{len(unfit)} of {len(clients)} clients failed the check: {some(unfit)}"
+    return {"federation": settings.name, "fits": not unfit, "clients": clients}, [*lines, NOT_NOISED, verdict]
+
+
+def _check_client(
+    client: Path, federation: str | None, fix: bool, table: str | None = None
+) -> tuple[dict[str, Any], list[str]]:
+    own = read_client(client)
+    settings = find_agreed_settings(client, own, federation)
+    _refuse_script_study(settings)
+    own = select_named_table(own, table) if table else select_table(own, settings)
+    with private_scratch(choose_download_scratch(own)) as cache:
+        if settings.table is not None:
+            found, lines = _check_table(client, own, settings, cache, fix)
+            return found, [place_headings(line, own.table_name) for line in lines]
+        if fix:
+            raise SettingsError(settings.name, ["table: is missing: --fix only detects the format of a table"])
+        return _check_task(client, own, settings, cache)
+
+
+def _check_table(
+    client: Path, own: ClientSettings, settings: FederationSettings, cache: Path, fix: bool
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the findings for JSON and for the terminal. The preflight runs once the table fits."""
+    assert settings.table is not None, "only a table has a schema"
+    folder = client.resolve().parent
+    key = preview_holdout_key(settings, own)
+    source = client_source(folder, own, cache)
+    size = judge_size(source, settings, own)
+    is_private = settings.guarantee is not None
+    fitness = assess(source, settings.table, is_private, holdout_key=key)
+    for _ in range(2 * fix):  # another encoding can reveal more columns
+        if fitness.proposed is not None:
+            _write_declaration(client, fitness.proposed, own.table_name)
+            fitness = assess(source := Source.of(source, fitness.proposed), settings.table, is_private, holdout_key=key)
+            own = read_client(client).with_table(own.table_name)
+    task = find_task_file(folder, own, settings)
+    is_tried = fitness.checked.trained and not fitness.problems  # an unfit table is reported without the task
+    if is_tried and task is not None and task_needs_torch(task):
+        require_extra("client")
+    site = (
+        open_site(settings, SiteAccess(own, folder, cache, holdout_key=key), task) if is_tried or task is None else None
+    )
+    findings = check_table(fitness, own, settings, site, size)
+    preflight = run_preflight(own, folder, settings, task, cache) if findings.fits else None
+    fits = findings.fits and not (preflight and preflight.outcome == "refused")
+    found = findings.to_json() | {"fits": fits, "preflight": preflight and preflight.to_json()}
+    shown = own.data if in_bucket(own.data) else source
+    *lines, _ = describe_findings(findings, shown)
+    return found, [*lines, *(preflight.describe() if preflight else ()), describe_verdict(fits, shown, settings.name)]
+
+
+def _check_task(
+    client: Path, own: ClientSettings, settings: FederationSettings, cache: Path
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the findings on a task without a schema. The preflight is the only check, so it must run and pass."""
+    folder = client.resolve().parent
+    preflight = run_preflight(own, folder, settings, find_task_file(folder, own, settings), cache)
+    if preflight is None:
+        raise SettingsError(settings.name, ["table: is missing: there is no agreed schema to check against"])
+    fits = preflight.outcome == "passed"
+    found = {"client": own.id, "federation": settings.name, "fits": fits, "preflight": preflight.to_json()}
+    verdict = f"{own.id} {'is' if fits else 'is not'} ready for {settings.name}; nothing was sent"
+    return found, [*preflight.describe(), verdict]
+
+
+def _as_json(found: dict[str, Any]) -> str:
+    text = json.dumps(found, indent=2, ensure_ascii=False)
+    return text if is_visible(text) else json.dumps(found, indent=2)
+
+
+def _write_declaration(client: Path, declared: FileFormat, table: str) -> None:
+    text = update_declaration(client.read_bytes().decode("utf-8-sig"), declared, table)
+    with replacing(client.resolve()) as draft:
+        draft.write_bytes(text.encode())
+        shutil.copymode(client, draft)
+    click.echo(visible(f"updated {client}:\n\n{place_headings(format_declaration(declared), table)}"), err=True)

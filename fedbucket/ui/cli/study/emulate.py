@@ -1,0 +1,111 @@
+"""`fedbucket emulate`."""
+
+import os
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+import click
+
+from fedbucket.learners.results.stored_notices import read_notices
+from fedbucket.local.emulators.azure_tools import require_azure_tools
+from fedbucket.local.emulators.run_folder import EmulatedRun, claim_folder
+from fedbucket.protocol.endings import ending
+from fedbucket.protocol.privacy.statement import SCRATCH_LEDGERS
+from fedbucket.reports.content.study_notices import add_study_notices
+from fedbucket.reports.runs.folder import read_folder
+from fedbucket.studies.propose.trial_text import describe_privacy
+from fedbucket.ui.cli.brief import echo_lines, format_notices
+from fedbucket.ui.cli.output.results import results_in_words
+from fedbucket.ui.cli.terminal import FILE, INIT, plain_errors
+
+if TYPE_CHECKING:
+    from fedbucket.local.emulators.local_cloud import LocalCloud
+
+_CLOUDS = {"gcp": "Google Cloud, under functions-framework", "azure": "Azure, under the Azure Functions runtime"}
+_UNFINISHED = "the federation had not finished. Its folder keeps what was uploaded, but an emulated run cannot resume"
+
+
+@click.command(name="emulate")
+@click.argument("federation", type=FILE)
+@click.option("--cloud", type=click.Choice(list(_CLOUDS)), default="gcp", show_default=True, help="The cloud.")
+@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Run folder  [default: runs/NAME]")
+@INIT
+@click.option("--until-finished", is_flag=True, help="For a task or a table: exit when the federation has ended.")
+def command(
+    federation: Path, cloud: Literal["gcp", "azure"], out: Path | None, init: Path | None, until_finished: bool
+) -> None:
+    """Run a federation in a local cloud, and print each event.
+
+    FEDERATION is a federation.toml, with the clients' settings in clients/ beside it. A storage emulator's events
+    trigger the same functions that you would deploy. For a task or a table, the clients are functions too. With
+    trainer = "external", it waits for your scripts. Everything listens on 127.0.0.1 and needs no credentials, so other
+    users of this machine can reach the buckets.
+
+    It runs until Ctrl-C. The run folder then serves `report` and `verify`, and an earlier emulated run in it moves to
+    earlier-N. Exits as `fedbucket run` does, and with 130 if it was stopped before the end.
+    """
+    with plain_errors("emulators", _UNFINISHED):
+        folder = read_folder(federation)
+        if until_finished and folder.settings.is_external:
+            raise click.UsageError("--until-finished would stop the bucket before your scripts fetch the final model")
+        if cloud == "azure":
+            require_azure_tools()
+        from fedbucket.local.emulators.local_cloud import LocalCloud  # imports the clouds' SDKs
+
+        run = EmulatedRun((out or Path("runs") / folder.settings.name).resolve())
+        with claim_folder(run, keep_earlier=True) as earlier:
+            echo_lines([f"Emulating {folder.settings.name} in {_CLOUDS[cloud]}"])
+            exposed = "models and updates, and any rows" if folder.settings.is_external else "sites' rows"
+            echo_lines([f"warning: Other users of this machine can read the {exposed} in its buckets."])
+            if earlier is not None:
+                echo_lines([f"The earlier run is now in {_format_path(earlier)}"])
+            local = LocalCloud(folder, cloud, run, init, lambda line: echo_lines([line]))
+            with local.running():
+                echo_lines(_describe_start(local, run))
+                local.follow(stops_on_failure=until_finished)
+                summary = local.save_results()
+                with suppress(KeyboardInterrupt):
+                    echo_lines(_describe_end(local, run, summary))
+                    if not until_finished:
+                        when = ", once your scripts have the final model" if folder.settings.is_external else ""
+                        click.echo(f"The run is saved. Press Ctrl-C to stop the emulator{when}.")
+                        local.follow()
+        raise SystemExit(summary["exit_status"])
+
+
+def _describe_start(local: "LocalCloud", run: EmulatedRun) -> Iterator[str]:
+    settings = local.federation.settings
+    yield f"  Bucket   {local.parent_bucket}"
+    if settings.is_external:  # other runs state it with their results
+        yield f"  Privacy  {describe_privacy(settings)}"
+    yield f"  Logs     {_format_path(run.logs)}"
+    yield f"To reach the bucket from another terminal, run `. {_format_path(run.environment_file)}`, or:"
+    yield from (f"  {line}" for line in run.environment_file.read_text(encoding="utf-8").splitlines())
+    if settings.is_external:
+        yield "Waiting for your scripts, one for each of these settings files:"
+        yield from (f"  {_format_path(run.client_files / f'{client}.toml')}" for client in settings.roster)
+
+
+def _describe_end(local: "LocalCloud", run: EmulatedRun, summary: dict[str, Any]) -> Iterator[str]:
+    settings = local.federation.settings
+    if settings.is_external:
+        yield f"{settings.name}: {ending(summary['rounds'], summary['finished']['reason'])}"
+        if summary["warning"]:
+            yield f"warning: {summary['warning']}"
+        yield from format_notices(add_study_notices(settings, read_notices(summary)))
+        if settings.guarantee is not None:
+            yield SCRATCH_LEDGERS
+        yield f"  Model    {_format_path(run.model)}"
+        if "best" in summary:
+            yield f"  Best     {_format_path(run.best_model)}, after round {summary['best']['round']}"
+        yield f"  Report   {_format_path(run.report)}"
+    else:
+        yield results_in_words(run, summary)
+    yield f"next: fedbucket verify {_format_path(run.path)}"
+
+
+def _format_path(path: Path) -> str:
+    return shlex.quote(os.path.relpath(path) if path.is_relative_to(Path.cwd()) else str(path))

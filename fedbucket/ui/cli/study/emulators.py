@@ -1,0 +1,25 @@
+"""`fedbucket run --emulators`."""
+
+import json
+import sys
+from pathlib import Path
+
+import click
+
+from fedbucket.ui.cli.output.results import results_in_words
+from fedbucket.ui.cli.terminal import plain_errors
+
+
+def run_on_emulators(
+    federation: Path, parent: str, out: Path | None, init: Path | None, chaos: int | None, as_json: bool
+) -> None:
+    """Run a federation across emulated clouds, print its results, and exit with its status."""
+    with plain_errors("emulators", "an emulated run cannot resume"):
+        from fedbucket.local.emulators.run import run_emulated  # imports the clouds' SDKs
+        from fedbucket.local.progress import log_beside_the_line
+
+        log_beside_the_line()
+        show = None if as_json else sys.stderr
+        folder, summary = run_emulated(federation, "azure" if parent == "azure" else "gcp", out, init, chaos, show)
+        click.echo(json.dumps(summary, indent=2) if as_json else results_in_words(folder, summary))
+        raise SystemExit(summary["exit_status"])

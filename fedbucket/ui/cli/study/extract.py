@@ -1,0 +1,122 @@
+"""`fedbucket extract`."""
+
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from fedbucket.client.data import find_query_digest
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.stores.urls import in_bucket, split
+from fedbucket.protocol.visible import visible
+from fedbucket.tables.sql.query import read_query
+from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
+
+if TYPE_CHECKING:
+    from fedbucket.tables.sql.database import Database
+
+_URL, _PASSWORD = "FEDBUCKET_DATABASE_URL", "FEDBUCKET_DATABASE_PASSWORD"
+_SUFFIX = ".parquet"
+_REDRAW_EVERY, _LOG_EVERY = 0.2, 10  # seconds between two reports of progress, on a terminal and elsewhere
+_CLEAR = "\r\x1b[K"
+
+
+@click.command(name="extract")
+@click.argument("sql", type=FILE)
+@click.option(
+    "--out",
+    metavar="PATH|URL",
+    help="A .parquet file or its folder, here or in your bucket  [default: beside SQL, with its name]",
+)
+def command(sql: Path, out: str | None) -> None:
+    """Make a table from your own database.
+
+    Runs the SELECT statement in the file SQL in a read-only transaction, and writes its result as one Parquet file. An
+    earlier extract is replaced only when the new one is complete. Nothing is sent to a consortium.
+
+    FEDBUCKET_DATABASE_URL holds the SQLAlchemy URL, such as postgresql+psycopg://USER@HOST/DATABASE or sqlite:///FILE,
+    and FEDBUCKET_DATABASE_PASSWORD the password. Without the URL, a terminal asks for both.
+    """
+    with plain_errors("sql", after="an earlier extract is unchanged"):
+        from fedbucket.tables.sql.extract import extract_table
+
+        query, target, database = read_query(sql), _choose_target(sql, out), _ask_for_database()
+        earlier = find_query_digest(Path(), target)
+        if not database.has_read_only_transactions:
+            _warn("this database has no read-only transaction: use an account that may only read")
+        if keyword := query.find_row_limit():
+            _warn(f"{keyword} lets one person decide whether another is in the table, which ε does not cover")
+        with _show_progress() as on_rows:
+            extract = extract_table(database, query, target, on_rows)
+        click.echo(visible(f"Wrote {target}: {extract.rows:,} × {len(extract.columns):,} (rows × columns)"))
+        click.echo(f"Query digest: {query.sha256[:16]}")
+        for warning in extract.warnings:
+            _warn(visible(warning))
+        if not extract.rows:
+            _warn("the query returned no rows, so the table is empty")
+        if earlier not in (None, query.sha256):
+            _warn(
+                "the query has changed. Only studies that were approved on this query get anything from the table: "
+                "`fedbucket studies client.toml` names the others"
+            )
+
+
+def _choose_target(sql: Path, out: str | None) -> str:
+    if out is None:
+        return str(sql.with_suffix(_SUFFIX))
+    if "://" in out and in_bucket(f"{out}/name") is None:
+        raise click.BadParameter("expected a path, or a gs://, az:// or s3:// URL", param_hint="--out")
+    if out.lower().endswith(_SUFFIX) and not Path(out).is_dir():
+        return out
+    is_bucket = "://" in out and in_bucket(out) is None and split(out) is not None
+    if out.endswith("/") or is_bucket or Path(out).is_dir():
+        return f"{out.rstrip('/')}/{sql.stem}{_SUFFIX}"
+    raise click.BadParameter(f"expected a name that ends in {_SUFFIX}, or a folder that ends in /", param_hint="--out")
+
+
+def _ask_for_database() -> "Database":
+    from fedbucket.tables.sql.database import Database
+
+    url, password = os.environ.get(_URL), os.environ.get(_PASSWORD)
+    if url:
+        return Database.from_url(url, password)
+    if not is_interactive():
+        raise FedbucketError(f"no database was given: set {_URL} to its SQLAlchemy URL, and {_PASSWORD} if it has one")
+    url = click.prompt("Database URL (not shown)", hide_input=True)
+    if not password and Database.from_url(url).lacks_password:
+        password = click.prompt("Password (empty for none)", hide_input=True, default="", show_default=False)
+    return Database.from_url(url, password)
+
+
+@contextmanager
+def _show_progress() -> Iterator[Callable[[int], None]]:
+    """Yield a function that reports the rows so far: on one line of a terminal, or in a log every few seconds."""
+    is_terminal = sys.stderr.isatty()
+    started = reported = time.monotonic()
+
+    def show(text: str) -> None:
+        click.echo(_CLEAR + text if is_terminal else text, err=True, nl=not is_terminal, color=is_terminal)
+
+    def on_rows(rows: int) -> None:
+        nonlocal reported
+        now = time.monotonic()
+        if now - reported >= (_REDRAW_EVERY if is_terminal else _LOG_EVERY):
+            reported = now
+            show(f"extracting: {rows:,} rows in {now - started:.0f} s")
+
+    if is_terminal:
+        show("waiting for the database")
+    try:
+        yield on_rows
+    finally:
+        if is_terminal:
+            show("")
+
+
+def _warn(text: str) -> None:
+    click.echo(f"warning: {text}", err=True)

@@ -1,0 +1,251 @@
+"""`fedbucket new`."""
+
+import math
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fedbucket.learners.proposals.defaults import LARGEST_EPSILON
+from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
+from fedbucket.learners.proposals.request import Scope
+from fedbucket.protocol.settings.tables.models import VALIDATION_EPSILON
+from fedbucket.reports.runs.lookup import find_fitted_model
+from fedbucket.studies.create import DEFAULT_SITES, MOST_SITES, new_federation
+from fedbucket.studies.create.deployed import deployed_federation
+from fedbucket.studies.create.protection import DEFAULT_EPSILON
+from fedbucket.studies.create.templates import DP_SGD, FULL_BATCH, TEMPLATES
+from fedbucket.studies.create.trial_sites import OneTable, SiteData
+from fedbucket.studies.propose.preparation import FromFiles, prepare_study
+from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.tables.formats.progress import show_reading
+from fedbucket.ui.cli.brief import echo_lines
+from fedbucket.ui.cli.sections import SectionedCommand
+from fedbucket.ui.cli.study.new_text import format_table_study, format_task_study
+from fedbucket.ui.cli.study.new_weights import WEIGHT_OPTIONS, check_weight_options, create_from_weights
+from fedbucket.ui.cli.study.request_options import NAMED_MODELS, REQUEST_CLASSES, RequestOptions
+from fedbucket.ui.cli.terminal import TABLE, plain_errors
+
+_FLAGS = {field: f"--{field}" for field in ("model", "target", "person", "include", "noun", "sites", "task")}
+_FLAGS["columns"] = "--input"
+_FLAGS["site"] = "--site-column"
+_FLAGS |= {"is_private": "--no-privacy", "labels": "--label", "units": "--unit", "masked": "--secure-aggregation"}
+_KINDS = RequestOptions(lambda request_class: request_class.options, _FLAGS)
+_DATA = [
+    click.Option(
+        ["--from", "first"], type=TABLE, metavar="TABLE…", help="Files, folders or bucket URLs, one per site."
+    ),
+    click.Option(
+        ["--site-column"], metavar="COLUMN", help="Divide one table by the column that names each row's site."
+    ),
+    click.Option(
+        ["--sites"],
+        type=click.IntRange(2, MOST_SITES),
+        metavar="N",
+        help=f"Deal one table out to N sites at random. Without --from: the "
+        f"number of sites, by default {DEFAULT_SITES}.",
+    ),
+    click.Option(
+        ["--target"],
+        metavar="COLUMN[=LEVEL]",
+        help="The outcome, and its event.  [default: `target`, or the last column]",
+    ),
+    click.Option(
+        ["--task"],
+        type=click.Choice(["classification", "regression"]),
+        metavar="TASK",
+        help="classification predicts classes, and regression a number.  [default: by the target]",
+    ),
+    click.Option(
+        ["--model"],
+        type=click.Choice(NAMED_MODELS),
+        metavar="MODEL",
+        help=f"One of {', '.join(NAMED_MODELS)}. glm gives coefficients with confidence intervals, and the others "
+        "predict. trees (gradient boosting) have no privacy; logistic, linear and mlp need PyTorch.  "
+        f"[default: {DEFAULT_MODEL}]",
+    ),
+    click.Option(
+        ["--include"],
+        multiple=True,
+        metavar="CONDITION",
+        help="An inclusion criterion, such as 'age >= 18' or 'ward in a, b'. Repeatable.",
+    ),
+]
+_PRIVACY = [
+    click.Option(
+        ["--epsilon"],
+        type=click.FloatRange(min=0, min_open=True, max=LARGEST_EPSILON),
+        metavar="E",
+        help=f"ε for one row or person, at δ = 1e-5.  [default with --from: {DEFAULT_EPSILON:g}; validation: "
+        f"{VALIDATION_EPSILON:g}]",
+    ),
+    click.Option(["--no-privacy"], is_flag=True, help="No differential privacy: exact results."),
+    click.Option(
+        ["--secure-aggregation/--no-secure-aggregation", "masked"],
+        default=None,
+        help="Mask the updates.  [default: from three sites on; with --weights, only with --epsilon]",
+    ),
+    click.Option(
+        ["--person"], metavar="COLUMN", help="The column that identifies a person; '' for none.  [default: detected]"
+    ),
+]
+_LABELS = [
+    click.Option(
+        ["--label", "labels"], multiple=True, metavar="COLUMN=TEXT", help="What results call a column. Repeatable."
+    ),
+    click.Option(["--unit", "units"], multiple=True, metavar="COLUMN=TEXT", help="A number's unit. Repeatable."),
+    click.Option(["--noun"], metavar="WORD", help="What one row is: patient, or child/children.  [default: row]"),
+]
+_WITHOUT_TABLES = [
+    click.Option(
+        ["--template"],
+        type=click.Choice(list(TEMPLATES)),
+        help="Start from a PyTorch task for images or text, or from scikit-learn.",
+    ),
+    click.Option(
+        ["--mechanism"],
+        type=click.Choice([FULL_BATCH, DP_SGD]),
+        metavar="NAME",
+        help=f"With --epsilon: {FULL_BATCH} takes one full-batch step in each of 100 rounds, and the sites share the "
+        f"noise. {DP_SGD} needs less computing, and adds more noise.  [default: {FULL_BATCH}]",
+    ),
+    click.Option(
+        ["--sampling-probability"],
+        type=click.FloatRange(0, 1, min_open=True),
+        metavar="Q",
+        help="With --epsilon, also for --protect example: the share of the examples in each step. Less saves "
+        "computing, and raises ε if secure aggregation fails.  [default: 1; proposed from 10,000 examples on]",
+    ),
+    click.Option(
+        ["--deployed", "cards"],
+        type=click.Path(exists=True, file_okay=False, path_type=Path),
+        metavar="CARDS",
+        help="Write deployment settings from a folder of client cards (ID.json).",
+    ),
+]
+_SECTIONS = {
+    "Data and model": _DATA,
+    "Differential privacy": _PRIVACY,
+    **_KINDS.sections,
+    "Wording of the results, which changes no number": _LABELS,
+    "Your own training code, instead of --from": _WITHOUT_TABLES,
+    "Your own script at each site": WEIGHT_OPTIONS,
+}
+_EXAMPLES = {"Try it on synthetic data": "fedbucket new trial"} | {
+    purpose: f"fedbucket new study --from a.csv b.csv {options}"
+    for request_class in REQUEST_CLASSES
+    for purpose, options in vars(request_class).get("examples", {}).items()
+}
+
+
+@click.command(name="new", cls=SectionedCommand, sections=_SECTIONS, examples=_EXAMPLES)
+@click.argument("path", type=click.Path(path_type=Path), metavar="NAME")
+@click.argument("others", type=TABLE, nargs=-1, metavar="[TABLE]...")
+def command(
+    path: Path,
+    cards: Path | None,
+    template: str | None,
+    first: Path | str | None,
+    others: tuple[Path | str, ...],
+    target: str | None,
+    model: str | None = None,
+    person: str | None = None,
+    include: tuple[str, ...] = (),
+    epsilon: float | None = None,
+    no_privacy: bool = False,
+    labels: tuple[str, ...] = (),
+    units: tuple[str, ...] = (),
+    noun: str | None = None,
+    mechanism: str | None = None,
+    sites: int | None = None,
+    masked: bool | None = None,
+    site_column: str | None = None,
+    task: str | None = None,
+    **options: Any,
+) -> None:
+    """Create a study: a prediction, regression, survival analysis or validation.
+
+    The folder NAME is ready to run. The tables behind --from are read on this machine to propose a schema. Only a table
+    that is divided among sites is copied. For a baseline table (Table 1) or a cohort count, follow
+    with `fedbucket statistics`.
+    """
+    choice = _KINDS.choose(options, model)
+    if epsilon is not None and (no_privacy or not math.isfinite(epsilon)):
+        raise click.UsageError("expected either --epsilon with a number, or --no-privacy")
+    check_weight_options(click.get_current_context())
+    if options.get("weights") is not None:
+        create_from_weights(click.get_current_context())
+        return
+    needs_tables = (
+        others or site_column or target or task or person or include or labels or units or noun or not choice.is_default
+    )
+    if first is None and (needs_tables or (cards and (epsilon or no_privacy))):
+        raise click.UsageError("expected tables behind --from: fedbucket new NAME --from a.csv b.csv")
+    _check_source_options(click.get_current_context().params)
+    with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
+        if first is not None:
+            scope = Scope(
+                target,
+                person,
+                include,
+                not no_privacy,
+                _split("--label", labels),
+                _split("--unit", units),
+                noun,
+                task=task,
+            )
+            tables = _choose_tables([first, *others], site_column, sites)
+            request = choice.build_request(scope, find_fitted_model)
+            prepared = prepare_study(
+                FromFiles(path, tables, epsilon), StudyRequest(analysis=request, scope=scope, masked=masked)
+            )
+            assert prepared.trial is not None, "files give a trial"
+            prepared.trial.write()
+            echo_lines(format_table_study(path / "federation.toml", request, prepared.trial, prepared))
+        elif cards is not None:
+            written = deployed_federation(path, cards)
+            echo_lines([f"Created {written}", "next: review and edit it, then send it to the clients"])
+        else:
+            chosen = TEMPLATES[template] if template else None
+            new_federation(
+                path, chosen, epsilon, mechanism, sites or DEFAULT_SITES, options.get("sampling_probability")
+            )
+            echo_lines(format_task_study(path / "federation.toml", chosen))
+
+
+def _check_source_options(given: dict[str, Any]) -> None:
+    """Raise UsageError for an option that does not apply to tables, a template or cards, whichever were given."""
+    first, cards, mechanism = given["first"], given["cards"], given["mechanism"]
+    if sum(each is not None for each in (first, cards, given["template"])) > 1:
+        raise click.UsageError("expected one of --from, --template and --deployed")
+    if mechanism and (first is not None or cards is not None):
+        raise click.UsageError("--mechanism applies to a task: leave out --from and --deployed")
+    if given["sites"] and cards is not None:
+        raise click.UsageError("the cards of --deployed name the sites: leave out --sites")
+    if given["masked"] is not None and first is None:
+        raise click.UsageError("--secure-aggregation and --no-secure-aggregation need --from or --weights")
+    if given["sampling_probability"] is not None and (first is not None or given["epsilon"] is None):
+        raise click.UsageError("--sampling-probability needs --epsilon, and a task or --weights instead of --from")
+    if mechanism and given["epsilon"] is None:
+        raise click.UsageError("--mechanism needs --epsilon")
+
+
+def _choose_tables(files: list[Path | str], site_column: str | None, sites: int | None) -> SiteData:
+    if site_column is None and sites is None:
+        return files
+    if len(files) > 1:
+        raise click.UsageError(f"--site-column and --sites divide one table, got {len(files)}: each is a site already")
+    return OneTable(files[0], site_column, sites)
+
+
+def _split(flag: str, pairs: tuple[str, ...]) -> dict[str, str]:
+    """Return the values of an option COLUMN=TEXT by column; raises UsageError."""
+    texts: dict[str, str] = {}
+    for pair in pairs:
+        column, _, text = (part.strip() for part in pair.partition("="))
+        if not column or not text:
+            raise click.UsageError(f"{flag}: expected COLUMN=TEXT, got {pair!r}")
+        if texts.setdefault(column, text) != text:
+            raise click.UsageError(f"{flag}: expected one text for {column!r}, got {texts[column]!r} and {text!r}")
+    return texts

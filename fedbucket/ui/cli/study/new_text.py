@@ -1,0 +1,76 @@
+"""What `new` prints: what it proposes, what it leaves out, warnings, and the next step."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from fedbucket.learners.proposals.request import ModelRequest
+from fedbucket.protocol.settings import FederationSettings, read_federation
+from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.studies.create.templates import DP_SGD, Kind
+from fedbucket.studies.create.trial import Trial
+from fedbucket.studies.create.trial_sites import DATA_FOLDER
+from fedbucket.studies.propose.preparation import PreparedStudy
+from fedbucket.studies.propose.trial_text import describe_privacy, describe_quorum, list_fields, list_left_out
+from fedbucket.ui.cli.brief import (
+    format_command,
+    format_list,
+    format_notices,
+    format_summary,
+    wrap,
+)
+from fedbucket.wording import some
+
+_KEYS = "each site's private key is beside its file in clients/"
+
+
+def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared: PreparedStudy) -> Iterator[str]:
+    """Yield the output for the federation.toml that was proposed from tables."""
+    settings, proposal, fields = prepared.settings, trial.proposal, list_fields(trial)
+    if settings.secure_aggregation:
+        fields["Keys"] = _KEYS
+    if trial.sites.held_rows:
+        fields["Data"] = f"{file.with_name(DATA_FOLDER)} has a copy of each site's rows: do not share it"
+    headline, *notes = request.describe(settings)
+    yield from format_summary(f"Created {settings.name}: {headline}", fields)
+    yield from format_list("Left out:", list_left_out(proposal))
+    for line in filter(None, [*notes, prepared.precision]):
+        yield from wrap(line)
+    yield from format_notices(prepared.notices)
+    if proposal.table.learned and settings.guarantee is not None:
+        yield from wrap(
+            f"The ranges and categories in {file} come from these data. Before others see them, agree on public ones, "
+            "or replace them by differentially private ones:"
+        )
+        yield from format_command("  ", ["fedbucket", "statistics", str(file)])
+    else:
+        uncovered = ", and ε does not cover them" if settings.guarantee else ""
+        yield from wrap(f"Review {file}: every party will see its column names and categories{uncovered}.")
+    yield from format_command("next: ", ["fedbucket", "run", str(file)])
+
+
+def format_task_study(file: Path, template: Kind | None) -> Iterator[str]:
+    """Yield the output for a federation of a task, on synthetic data."""
+    settings = read_federation(file)
+    fields = {
+        "Sites": some(settings.roster) + describe_quorum(settings),
+        "Privacy": describe_privacy(settings),
+        "Keys": _KEYS if settings.secure_aggregation else "",
+        "Task": f"{file.with_name('task.py')}: replace its model and its data by your own",
+    }
+    headline = f"Created {settings.name}: {settings.rounds} rounds of {_name_method(settings)} on synthetic data"
+    yield from format_summary(headline, {name: value for name, value in fields.items() if value})
+    if settings.guarantee is not None:
+        yield from format_notices(list_study_notices(settings))
+    if settings.guarantee is None and (template is None or template.private):
+        yield "For differential privacy, create it with --epsilon 4."
+    if template is not None and template.needs:
+        yield f"The task needs more packages: {template.needs}"
+    yield from format_command("next: ", ["fedbucket", "run", str(file)])
+
+
+def _name_method(settings: FederationSettings) -> str:
+    if settings.guarantee is None:
+        return "training"
+    if settings.samples_rounds:
+        return f"one private step (a share of {settings.guarantee.round_share:g} of the examples)"
+    return "DP-SGD" if settings.guarantee.mechanism == DP_SGD else "one private full-batch step"

@@ -1,0 +1,128 @@
+"""`fedbucket run`."""
+
+import json
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fedbucket.extras import require_extra
+from fedbucket.protocol.privacy.statement import SCRATCH_LEDGERS
+from fedbucket.protocol.settings import FederationSettings, read_federation
+from fedbucket.reports.content.compared import compare
+from fedbucket.reports.runs.folder import RunFolder, read_folder
+from fedbucket.reports.runs.lookup import recorded
+from fedbucket.tables.formats.progress import show_reading
+from fedbucket.ui.cli.changes import parse_change
+from fedbucket.ui.cli.output.compare import in_words
+from fedbucket.ui.cli.output.results import results_in_words
+from fedbucket.ui.cli.study.emulators import run_on_emulators
+from fedbucket.ui.cli.terminal import FILE, INIT, plain_errors
+
+_TUNING = "tuning settings on private data is outside any privacy guarantee: no ledger counts it"
+
+_CANNOT_RESUME = "its models were in memory and are lost, and a simulation cannot resume: rerun with another --out"
+
+
+@click.command(name="run")
+@click.argument("federation", type=FILE)
+@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Run folder  [default: runs/NAME]")
+@INIT
+@click.option("--chaos", type=int, metavar="SEED", help="Inject duplicate, late and reordered events, and failures.")
+@click.option("--simulate", is_flag=True, help="Keep the buckets in memory: for studies with many small clients.")
+@click.option(
+    "--emulators",
+    type=click.Choice(["gcp", "azure"]),
+    is_flag=False,
+    flag_value="gcp",
+    help="Run across emulated clouds, with the parent in gcp (default) or azure.",
+)
+@click.option("--no-baselines", is_flag=True, help="Skip the local-only and pooled baselines.")
+@click.option(
+    "--set",
+    "changed",
+    multiple=True,
+    metavar="SETTING=VALUE",
+    help="Override a setting, such as train.learning_rate=0.1.",
+)
+@click.option("--rounds", type=click.IntRange(1), metavar="N", help="The same as --set rounds=N.")
+@click.option("--seeds", type=click.IntRange(2), metavar="N", help="Run with seeds 0 to N − 1 and compare the results.")
+@click.option("--charge-ledgers", is_flag=True, help="Charge the ledger in each client's `state`, not a scratch one.")
+@click.option("--verbose", is_flag=True, help="Print every table, the methods, and what ε does not cover.")
+@click.option("--json", "as_json", is_flag=True, help="Print only JSON: summary.json, or the comparison of seeds.")
+def command(
+    federation: Path,
+    out: Path | None,
+    init: Path | None,
+    chaos: int | None,
+    simulate: bool,
+    emulators: str | None,
+    no_baselines: bool,
+    changed: tuple[str, ...],
+    rounds: int | None,
+    seeds: int | None,
+    as_json: bool,
+    charge_ledgers: bool = False,
+    verbose: bool = False,
+) -> None:
+    """Run a federation and all its clients on this machine.
+
+    FEDERATION is a federation.toml, with the clients' settings in clients/ beside it. Rerun the command to resume an
+    interrupted run. A run with --simulate keeps only its results and cannot resume. A run with --set gets its own
+    folder.
+
+    Exits with 0 if the run finished and every client contributed to some round, with 4 if some client never did, and
+    with 1 after an error or three void rounds in a row.
+    """
+    if charge_ledgers and (simulate or seeds or emulators):
+        raise click.UsageError("--charge-ledgers cannot be combined with --simulate, --seeds or --emulators")
+    if emulators:
+        if simulate or no_baselines or changed or rounds or seeds or verbose:
+            raise click.UsageError("--emulators can be combined only with --out, --init, --chaos and --json")
+        run_on_emulators(federation, emulators, out, init, chaos, as_json)
+        return
+    with plain_errors(None, *([_CANNOT_RESUME] if simulate else [])), show_reading(None if as_json else sys.stderr):
+        changes = dict(parse_change(each) for each in changed) | ({"rounds": rounds} if rounds else {})
+        written = read_folder(federation, changes)
+        require_extra(written.kind.run_extra)
+        from fedbucket.local.progress import log_beside_the_line  # lazy: keeps --help fast
+        from fedbucket.local.run import run_federation
+
+        if seeds and "train.seed" in changes:
+            raise click.UsageError("expected --seeds or --set train.seed, not both")
+        if changes:
+            click.echo(_TUNING, err=True)
+        log_beside_the_line()
+        show, runs = None if as_json else sys.stderr, []
+        start = partial(
+            run_federation,
+            federation,
+            own_process="torch" not in sys.modules,
+            charge_ledgers=charge_ledgers,
+            announce=None if seeds else partial(_print_results, as_json=as_json, verbose=verbose),
+        )
+        for each in [changes | {"train.seed": seed} for seed in range(seeds)] if seeds else [changes]:
+            place = out / f"seed-{each['train.seed']}" if out and seeds else out
+            runs.append(start(place, init, chaos, show, not no_baselines, simulate, each))
+        if seeds:
+            click.echo(_seeds_result([run for run, _ in runs], read_federation(federation, changes), as_json))
+        raise SystemExit(max(summary["exit_status"] for _, summary in runs))
+
+
+def _print_results(folder: RunFolder, summary: dict[str, Any], as_json: bool, verbose: bool) -> None:
+    click.echo(json.dumps(summary, indent=2) if as_json else results_in_words(folder, summary, verbose))
+
+
+def _seeds_result(runs: list[RunFolder], settings: FederationSettings, as_json: bool) -> str:
+    """Return the comparison of the seeds' runs, and what they cost together."""
+    from fedbucket.local.run import composed_guarantee
+
+    found = compare({f"seed {seed}": recorded(str(run.path)) for seed, run in enumerate(runs)})
+    composed = composed_guarantee(settings, len(runs))
+    if as_json:
+        together = {"epsilon": composed[0], "statement": composed[1], "ledgers": "scratch"} if composed else None
+        return json.dumps(found.in_json | {"composed": together}, indent=2)
+    cost = [f"all {len(runs)} runs together: {composed[1]}", SCRATCH_LEDGERS] if composed else []
+    return "\n".join([in_words(found), *cost, *(f"results: {run.path}" for run in runs)])

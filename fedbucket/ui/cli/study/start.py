@@ -1,0 +1,203 @@
+"""`fedbucket start`."""
+
+import math
+import sys
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.learners.proposals.request import Scope
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import FedbucketError, RequestError
+from fedbucket.protocol.settings import read_toml
+from fedbucket.protocol.stores import open_store
+from fedbucket.protocol.task_files import read_task_files
+from fedbucket.studies.members.liveness_text import (
+    ask_to_propose,
+)
+from fedbucket.studies.members.membership import find_consortium
+from fedbucket.studies.propose import proposing
+from fedbucket.studies.propose.derivation import read_final_model
+from fedbucket.studies.propose.preparation import FromDraft, FromSettings, FromStudy, PreparedStudy, prepare_study
+from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.tables.formats.progress import show_reading
+from fedbucket.ui.cli.brief import echo_lines, format_list, wrap
+from fedbucket.ui.cli.changes import parse_change
+from fedbucket.ui.cli.sections import SectionedCommand
+from fedbucket.ui.cli.study.request_options import RequestOptions
+from fedbucket.ui.cli.study.start_text import (
+    format_details,
+    format_digests,
+    format_disclosures,
+    format_next_steps,
+    format_proposal,
+    list_requirement_warnings,
+)
+from fedbucket.ui.cli.terminal import FILE, INIT_HELP, TASK, is_interactive, plain_errors
+
+_NO_MODEL = (
+    "pass --task for its initial weights, --init for given weights, or both to check the weights against the task. "
+    "For a consortium's study, add --purpose"
+)
+
+
+_KINDS = RequestOptions(lambda request_class: request_class.study_options, {})
+_PUBLISHING = [
+    click.Option(["--parent"], required=True, metavar="URL", help="The parent bucket."),
+    click.Option(
+        ["--task"],
+        type=TASK,
+        help="Task file or folder, or `table`, that computes the initial weights here, or checks those of --init.",
+    ),
+    click.Option(["--init"], type=click.Path(exists=True, path_type=Path), help=INIT_HELP),
+    click.Option(["--yes"], is_flag=True, help="Publish without asking, also to members that may be too old."),
+    click.Option(["--verbose"], is_flag=True, help="Also print the rounds, the expected noise and the new objects."),
+    click.Option(
+        ["--event-rate"],
+        type=click.FloatRange(0, 1, min_open=True, max_open=True),
+        metavar="SHARE",
+        help="The share of rows with the outcome, for a private regression's forecast. It is not published.  "
+        "[default: 0.2]",
+    ),
+]
+_STUDY = [
+    click.Option(["--purpose"], metavar="TEXT", help="Propose a study to the bucket's consortium, for this purpose."),
+    click.Option(["--consortium"], metavar="NAME", help="The consortium, if the bucket holds several."),
+    click.Option(["--from", "earlier"], metavar="STUDY", help="Derive the study from an earlier one, not FEDERATION."),
+    click.Option(["--name"], metavar="STUDY", help="The study's name  [default: the one in FEDERATION]"),
+    click.Option(
+        ["--table", "label"],
+        metavar="NAME",
+        help="The table that the members have offered under this name; '' for the one they joined with.",
+    ),
+    click.Option(["--set", "changed"], multiple=True, metavar="SETTING=VALUE", help="Override a setting of the study."),
+    click.Option(["--without"], multiple=True, metavar="CLIENT", help="Leave a member out of the study."),
+    click.Option(
+        ["--with", "including"], multiple=True, metavar="CLIENT", help="Include a member that --from left out."
+    ),
+    click.Option(
+        ["--secure-aggregation/--no-secure-aggregation", "masked"],
+        default=None,
+        help="Require secure aggregation in the study, or turn it off  [default: on where possible]",
+    ),
+    click.Option(["--allow-weaker"], is_flag=True, help="Accept weaker protection than that of the --from study."),
+]
+_SECTIONS = {"Publishing": _PUBLISHING, "A consortium's study": _STUDY, **_KINDS.sections}
+_EXAMPLES = {
+    "Propose a study to a consortium": "fedbucket start risk/federation.toml --parent URL --purpose 'Readmissions'",
+    "Repeat it with another ε": "fedbucket start --parent URL --from risk --name risk-2 --set privacy.epsilon=2",
+}
+
+
+@click.command(name="start", cls=SectionedCommand, sections=_SECTIONS, examples=_EXAMPLES)
+@click.argument("federation", type=FILE, required=False)
+def command(
+    federation: Path | None,
+    parent: str,
+    task: Path | None,
+    init: Path | None,
+    yes: bool = False,
+    purpose: str | None = None,
+    consortium: str | None = None,
+    earlier: str | None = None,
+    name: str | None = None,
+    changed: tuple[str, ...] = (),
+    without: tuple[str, ...] = (),
+    including: tuple[str, ...] = (),
+    masked: bool | None = None,
+    allow_weaker: bool = False,
+    verbose: bool = False,
+    label: str | None = None,
+    event_rate: float | None = None,
+    **options: Any,
+) -> None:
+    """Start a federation, or propose a study to a consortium.
+
+    FEDERATION is a federation.toml. Prints what becomes public and the privacy guarantee, checks that the bucket
+    supports conditional writes, and publishes the settings and global model 0, which opens the first round. Running it
+    again changes nothing: a started federation is immutable.
+
+    With --purpose, --from or --validate it is a study: its roster is the consortium's member list, and it starts when
+    the members have approved it.
+    """
+    choice = _KINDS.choose(options)
+    if event_rate is not None and math.isnan(event_rate):
+        raise click.UsageError("--event-rate: expected a share between 0 and 1")
+    if sum(each is not None for each in (federation, earlier, choice.earlier_study)) != 1:
+        raise click.UsageError("expected either FEDERATION or --from STUDY, or --validate STUDY")
+    if earlier is not None and name is None:
+        raise click.UsageError("--from needs --name for the new study")
+    if choice.earlier_study is not None:
+        earlier, model = choice.earlier_study
+        name = name or f"{earlier.rpartition('.')[2]}-{model}"
+        purpose = purpose or choice.request_class.suggest_purpose(earlier)
+    request = StudyRequest(
+        name, purpose, {}, without, including, masked, table=label, event_rate=event_rate, task=task, init=init
+    )
+    with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
+        draft = read_toml(federation) if federation else {}
+        if purpose is None and consortium is None and earlier is None and "study" not in draft:
+            is_chosen = not choice.is_default or masked is not None or label is not None
+            if name or changed or without or including or allow_weaker or is_chosen:
+                raise click.UsageError("these options apply only to a consortium's study: add --purpose")
+            assert federation is not None, "checked above"
+            members = None
+            prepared = _prepare(FromSettings(federation), request)
+        else:
+            store = open_store(parent)
+            members = find_consortium(
+                store, consortium or keys.consortium_of(earlier or name or str(draft.get("name")))
+            )
+            find_model = partial(read_final_model, store, members)
+            analysis = None if choice.is_default else choice.build_request(Scope(), find_model)
+            basis = (
+                FromDraft(store, members, draft, federation) if earlier is None else FromStudy(store, members, earlier)
+            )
+            prepared = _prepare(basis, replace(request, analysis=analysis, changes=dict(map(parse_change, changed))))
+        _show_choices(prepared)
+        prepared.check_protection(allow_weaker)
+        _publish(parent, prepared, yes, verbose)
+        files = read_task_files(task) if members and task and task not in BUILT_IN.values() else None
+        echo_lines([*format_digests(prepared.settings, members, files), *format_next_steps(prepared.settings, parent)])
+
+
+def _prepare(basis: FromSettings | FromDraft | FromStudy, request: StudyRequest) -> PreparedStudy:
+    try:
+        return prepare_study(basis, request).with_notices(list_requirement_warnings(request.task))
+    except RequestError as error:
+        if error.field != "task":
+            raise
+        raise click.UsageError(_NO_MODEL if "init" in error.related else f"--task: {error.problem}") from error
+
+
+def _show_choices(prepared: PreparedStudy) -> None:
+    """Print what was chosen for the coordinator, and what differs from the earlier study."""
+    echo_lines(line for note in prepared.notes for line in wrap(f"note: {note}"))
+    derived = prepared.derivation
+    if derived is not None:
+        echo_lines(format_list(f"Changes from {derived.earlier.name}:", [*map(str, derived.changes)] or ["none"]))
+
+
+def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> None:
+    """Show what becomes public, and publish it. A person who is asked first sees the summary before the question."""
+    settings, model, unable = prepared.settings, prepared.model, list(prepared.unable)
+    echo_lines(format_disclosures(settings, proposing.list_facts_to_confirm(settings)))
+    if verbose:
+        echo_lines(format_details(settings, model))
+    verb, done = ("start", "Started") if settings.study is None else ("propose", "Proposed")
+    asks = not yes and bool(unable or (is_interactive() and prepared.needs_confirmation))
+    if asks:
+        echo_lines(["", *format_proposal(f"About to {verb}", prepared)])
+        question = ask_to_propose(unable) if unable else "Publish this?"
+        if not is_interactive():
+            raise FedbucketError(f"nothing was published. {question} Confirm with --yes")
+        click.confirm(question, abort=True)
+    store = open_store(parent)
+    published = proposing.publish(store, settings, model)
+    if verbose:
+        echo_lines(f"{store.url}/{key}" for key in published)
+    echo_lines(["", f"{done} {settings.name}"] if asks else ["", *format_proposal(done, prepared)])

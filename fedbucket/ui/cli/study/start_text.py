@@ -1,0 +1,129 @@
+"""What `start` prints. Warnings and what a person must confirm always print; `--verbose` adds the details."""
+
+import textwrap
+from collections.abc import Iterator, Sequence
+from math import ceil
+from pathlib import Path
+
+from fedbucket.deployment.cloud.packaging import choose_variant
+from fedbucket.deployment.cloud.requirements import find_task_conflicts, list_requirements
+from fedbucket.deployment.runtime.job_polling import LONG_WAIT, LONGEST_PAUSE
+from fedbucket.learners.kinds import kind_of
+from fedbucket.protocol.consortium.records import Members
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.privacy.statement import list_subjects, privacy_statement
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.task_files import TaskFiles
+from fedbucket.studies.members.liveness_text import describe_last_seen
+from fedbucket.studies.propose import start as starting
+from fedbucket.studies.propose.preparation import PreparedStudy
+from fedbucket.studies.propose.trial_text import describe_privacy
+from fedbucket.ui.cli.brief import (
+    format_command,
+    format_list,
+    format_notices,
+    format_summary,
+    wrap,
+)
+from fedbucket.wording import count, some
+
+_LAST_SEEN = 87  # characters, which fill one line; warnings and `status` name the rest
+
+
+def format_disclosures(settings: FederationSettings, facts: Sequence[str]) -> Iterator[str]:
+    """Yield what becomes public, and what ε does not cover."""
+    uncovered = ", and ε does not cover it" if settings.guarantee else ""
+    yield from format_list(f"Every party will see the following{uncovered}:", facts)
+    yield from format_list("What the study shares:", kind_of(settings).describe().disclosures)
+    outside = privacy_statement(settings).outside
+    if outside:
+        yield from wrap(f"Not covered by ε: {list_subjects(dict(outside))}.")
+
+
+def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
+    """Yield the rounds or the expected noise, what an absence does, and why each exception to ε is one."""
+    yield from format_list(
+        "Not covered by ε, in detail:", [": ".join(each) for each in privacy_statement(settings).outside]
+    )
+    noise = starting.describe_noise_level(settings, model)
+    if noise:
+        yield from wrap(noise)
+    yield from wrap(starting.describe_absences(settings))
+    yield from wrap(_explain_duration(settings))
+
+
+def describe_duration(settings: FederationSettings) -> str:
+    """Return a rough duration. The parent knows neither the clients' computing time nor which of them use jobs."""
+    minutes = count(ceil(_count_steps(settings) * LONGEST_PAUSE / 60), "minute")
+    return f"about {minutes} plus computing time; scheduled jobs can add {LONG_WAIT // 60} minutes"
+
+
+def _explain_duration(settings: FederationSettings) -> str:
+    return (
+        f"The duration counts from the first round, and assumes {count(_count_steps(settings), 'step')} of "
+        f"{LONGEST_PAUSE} s and the jobs' default schedule. A client under cron, or a job before fedbucket 0.4.0, "
+        "waits for its schedule at every step."
+    )
+
+
+def _count_steps(settings: FederationSettings) -> int:
+    return settings.total_rounds * (2 if settings.secure_aggregation else 1)
+
+
+def list_requirement_warnings(task: Path | None) -> list[Notice]:
+    """Return a warning for each of a task's requirements that a member's cloud functions could not install."""
+    if task is None or not list_requirements([task]):
+        return []
+    conflicts = find_task_conflicts(task, choose_variant([task]))
+    return [
+        Notice("task-requirements", f"The members cannot run this task in cloud functions: {conflict}")
+        for conflict in conflicts
+    ]
+
+
+def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
+    """Yield what the study is, who takes part, its privacy and the notices."""
+    settings, liveness = prepared.settings, prepared.liveness
+    role = "Clients" if settings.study is None else "Members"
+    table = f", each with its table {settings.study.table!r}" if settings.study and settings.study.table else ""
+    fields = {role: f"{some(settings.roster)}{table}; {_describe_quorum(settings)}"}
+    if liveness is not None:
+        fields["Last seen"] = textwrap.shorten(describe_last_seen(liveness), _LAST_SEEN, placeholder=" …")
+    fields["Duration"] = describe_duration(settings)
+    fields["Privacy"] = describe_privacy(settings)
+    if prepared.precision:
+        fields["Precision"] = prepared.precision
+    yield from format_summary(f"{verb} {settings.name}: {kind_of(settings).describe().model}", fields)
+    yield from format_notices(prepared.notices)
+
+
+def format_digests(settings: FederationSettings, members: Members | None, task: TaskFiles | None) -> Iterator[str]:
+    """Yield what the other parties pin or compare."""
+    if members is None or settings.study is None:
+        yield "Each client pins this in its client.toml:"
+        yield f'settings_sha256 = "{settings.sha256}"'
+        return
+    yield f"Member list fingerprint: {members.fingerprint}"
+    if settings.study.task_sha256 is not None:
+        yield "Send the task to the members, who install it themselves."
+        yield f"  SHA-256 {settings.study.task_sha256}"
+    if task is not None and task.others:
+        yield from wrap(f"That digest covers these files: {', '.join(task.by_name)}", "  ")
+
+
+def format_next_steps(settings: FederationSettings, parent: str) -> Iterator[str]:
+    """Yield what the members do, and how the coordinator follows the study."""
+    name = settings.name.rpartition(".")[2]
+    if settings.study is not None:
+        yield from format_command(
+            "Each member decides with: ", ["fedbucket", "approve", "client.toml", "--study", name]
+        )
+    yield from format_command("next: ", ["fedbucket", "status", "--parent", parent, "--study", settings.name])
+
+
+def _describe_quorum(settings: FederationSettings) -> str:
+    if settings.study is None:
+        needed, verb = settings.round.quorum, "answer each round"
+    else:
+        needed, verb = settings.needed_to_start, "approve"
+    return f"{'all' if needed == len(settings.client) else needed} must {verb}"

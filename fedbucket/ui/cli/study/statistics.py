@@ -1,0 +1,107 @@
+"""`fedbucket statistics`."""
+
+import json
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from fedbucket.protocol.settings.tables.cohort import Baseline
+from fedbucket.protocol.settings.tables.models import COUNTS_EPSILON, STATISTICS_EPSILON
+from fedbucket.reports.render.text import describe_result
+from fedbucket.ui.cli.brief import echo_lines, format_command, format_notices, wrap
+from fedbucket.ui.cli.output.results import describe_privacy, relative_path
+from fedbucket.ui.cli.terminal import FILE, plain_errors
+from fedbucket.wording import count
+
+
+@click.command(name="statistics")
+@click.argument("federation", type=FILE, required=False)
+@click.option(
+    "--epsilon",
+    type=float,
+    default=STATISTICS_EPSILON,
+    help=f"ε of these counts, in the federation's unit.  "
+    f"[default: {STATISTICS_EPSILON:g}, with --counts {COUNTS_EPSILON}]",
+)
+@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Run folder  [default: runs/NAME]")
+@click.option("--json", "as_json", is_flag=True, help="Print only JSON on standard output.")
+@click.option("--parent", metavar="URL", help="Instead of FEDERATION: the bucket of a finished statistics study.")
+@click.option("--study", metavar="NAME", help="With --parent: the study, if the bucket holds several.")
+@click.option("--means", is_flag=True, help="Measure the baseline table's means instead of estimating them from bins.")
+@click.option("--by", metavar="COLUMN", help="Divide the baseline table by this category. Implies --means.")
+@click.option("--per-site", is_flag=True, help="Also give each site's own figures, without secure aggregation.")
+@click.option("--counts", "only_counts", is_flag=True, help="Only count the eligible rows or persons, in one round.")
+@click.option("--forecast", "only_forecast", is_flag=True, help="Only print the expected margins, and charge nothing.")
+def command(
+    federation: Path | None,
+    epsilon: float,
+    out: Path | None,
+    as_json: bool,
+    parent: str | None = None,
+    study: str | None = None,
+    means: bool = False,
+    by: str | None = None,
+    per_site: bool = False,
+    only_counts: bool = False,
+    only_forecast: bool = False,
+) -> None:
+    """Compute histograms, ranges and a baseline table.
+
+    FEDERATION is a federation.toml with a [table]. Its clients run on this machine, and the counts are charged to their
+    privacy ledgers. Ranges and levels listed as `learned` are replaced in FEDERATION by differentially private ones.
+    Agreed values are kept. A federation without privacy gets an exact table, with standard deviations. With --parent,
+    prints what a study of `start --statistics` has released, and charges nothing.
+    """
+    if (federation is None) == (parent is None) or (study and not parent):
+        raise click.UsageError("expected either FEDERATION, or --parent URL with an optional --study")
+    if parent and (means or by or per_site or only_counts):
+        raise click.UsageError(
+            "a finished study cannot be regrouped: propose one with `start --statistics --by COLUMN`"
+        )
+    if only_counts and (means or by):
+        raise click.UsageError("--counts takes neither --means nor --by")
+    if only_forecast and (parent or only_counts or as_json):
+        raise click.UsageError("--forecast takes none of --parent, --counts and --json")
+    if only_counts and click.get_current_context().get_parameter_source("epsilon") is ParameterSource.DEFAULT:
+        epsilon = COUNTS_EPSILON
+    baseline = Baseline(by=by or None) if means or by else None
+    with plain_errors("tables"):
+        from fedbucket.local.statistics import describe, describe_published, forecast
+        from fedbucket.reports.runs.lookup import parent_bucket
+
+        if federation is not None and not only_counts:
+            expected = forecast(federation, epsilon, baseline, per_site)
+            lines = [*(wrap(expected.precision) if expected.precision else ()), *format_notices(expected.notices)]
+            if only_forecast:
+                echo_lines(lines or ["Without differential privacy, the figures are exact."])
+                return
+            for line in () if as_json else lines:
+                click.echo(line, err=True)
+        if federation is not None:
+            show = None if as_json else sys.stderr
+            found = describe(federation, epsilon, out, show, baseline, per_site=per_site, only_counts=only_counts)
+            source = [str(relative_path(found.folder or Path()))]
+        else:
+            store, name = parent_bucket(str(parent), study)
+            found = describe_published(store, name, out or Path("runs") / name)
+            source = ["--parent", str(parent), "--study", name, "--out", str(found.page.parent)]
+        if as_json:
+            click.echo(json.dumps(found.content, indent=2, ensure_ascii=False))
+            return
+        echo_lines([*describe_result(found.recorded.result), "", *_describe_changes(found.content, federation)])
+        echo_lines([*describe_privacy(found.recorded, verbose=True), f"Report   {relative_path(found.page)}"])
+        echo_lines(format_command("next: ", ["fedbucket", "export", *source, "--to", "docx"]))
+
+
+def _describe_changes(content: Mapping[str, Any], federation: Path | None) -> Iterator[str]:
+    """Yield what the counts have changed in the federation's settings."""
+    if content["replaced"]:
+        yield f"{federation}: {count(len(content['replaced']), 'column')} now with ranges and levels from the counts"
+    if any(content["columns"][name]["kind"] == "category" for name in content["replaced"]):
+        yield "levels with too few rows for this noise now count as other; the names of the rest add at most δ"
+    if content["learned"]:
+        yield f"too few rows for this noise, still learned from data: {', '.join(content['learned'])}"

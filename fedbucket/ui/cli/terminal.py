@@ -1,0 +1,95 @@
+"""What the commands share: plain words for mistakes, and what SIGTERM does."""
+
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from threading import Event
+from types import FrameType
+from typing import Any
+
+import click
+
+from fedbucket.extras import own_errors
+from fedbucket.learners.built_in import BUILT_IN
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.stores.urls import in_bucket
+from fedbucket.protocol.visible import visible
+from fedbucket.ui.cli.signals import handle_signal, ignore_further_signals
+
+FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+
+class TaskFile(click.Path):
+    """A task's module or folder; or the name of a built-in one, which stands for its file."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return BUILT_IN.get(str(value)) or super().convert(value, param, ctx)
+
+
+class TableSource(click.Path):
+    """A table file or a folder of shards, as a Path; or the URL of an object or a prefix in a bucket, as a string."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return value if in_bucket(str(value)) else super().convert(value, param, ctx)
+
+
+TABLE = TableSource(exists=True, path_type=Path)
+TASK = TaskFile(exists=True, path_type=Path)
+INIT_HELP = "Initial weights: a safetensors or .npz file, or the folder of a PEFT adapter."
+INIT = click.option("--init", type=click.Path(exists=True, path_type=Path), help=INIT_HELP)
+UNTIL = click.option(
+    "--until", metavar="STUDY", help="In a consortium: exit when this study has ended, with its status."
+)
+
+_TOLD_TO_END = (
+    "terminating: training saves a checkpoint at its next step, but a task's own train() will restart; "
+    "send the signal again to exit now"
+)
+_INTERRUPTED = 130  # what a shell gives a program that Ctrl-C ended
+
+
+@contextmanager
+def plain_errors(extra: str | None = None, after: str = "rerun the command to resume") -> Iterator[None]:
+    """Say a user's mistake in words and exit with status 1; a traceback is for our own.
+
+    Args:
+        extra: the extra whose libraries the command needs; None if it needs none. What is missing is said at once.
+        after: what to do after an interruption.
+    """
+    try:
+        with own_errors(extra):
+            yield
+    except FedbucketError as error:
+        raise click.ClickException(visible(str(error))) from error
+    except KeyboardInterrupt:
+        ignore_further_signals()
+        with suppress(OSError):  # the terminal may have closed
+            click.echo(f"\ninterrupted; {after}", err=True)
+        raise SystemExit(_INTERRUPTED) from None
+
+
+def heed_sigterm() -> Callable[[], bool]:
+    """Return a function that reports whether SIGTERM or SIGHUP has arrived, so that training can save a checkpoint.
+
+    A second SIGTERM goes to the earlier handler. A second SIGHUP does nothing, because a closing terminal sends two.
+    """
+    has_arrived = Event()
+    earlier_handler = signal.getsignal(signal.SIGTERM)
+
+    def on_sigterm(_signal: int, _frame: FrameType | None) -> None:
+        has_arrived.set()
+        signal.signal(signal.SIGTERM, earlier_handler)
+        with suppress(RuntimeError, OSError):  # another write was interrupted, or the terminal has closed
+            click.echo(_TOLD_TO_END, err=True)
+
+    handle_signal(signal.SIGTERM, on_sigterm)
+    if hasattr(signal, "SIGHUP"):  # Windows lacks it
+        handle_signal(signal.SIGHUP, lambda *_: has_arrived.set())
+    return has_arrived.is_set
+
+
+def is_interactive() -> bool:
+    """Return whether a person at a terminal can see a question and answer it."""
+    return sys.stdin.isatty() and sys.stdout.isatty()

@@ -1,0 +1,31 @@
+"""Finished studies side by side, for both parties."""
+
+from flask import Blueprint, request
+
+from fedbucket.reports.content import compared
+from fedbucket.reports.figures.forest import Forest
+from fedbucket.ui.console.pages import current_party, render, require_study_name
+from fedbucket.ui.console.study import read_recorded
+from fedbucket.ui.console.study_rows import list_rows
+from fedbucket.ui.console.surveys import list_own_studies
+
+pages = Blueprint("comparison", __name__)
+
+_MOST_STUDIES = 6
+
+
+@pages.get("/compare")
+def show() -> str | tuple[str, int]:
+    """Ask which studies to compare, or show their answers, main tables and differing settings."""
+    names = list(dict.fromkeys(request.args.getlist("study")))
+    if not 2 <= len(names) <= _MOST_STUDIES:
+        rows = [row for row in list_rows(list_own_studies(current_party())) if row.details.has_results]
+        error = f"Tick from two to {_MOST_STUDIES} studies." if "chosen" in request.args else None
+        return render("choose_studies.html", rows=rows, ticked=names, error=error), 422 if error else 200
+    studies = {name: read_recorded(require_study_name(name)) for name in names}
+    return render(
+        "comparison.html",
+        studies=studies,
+        settings=compared.settings_table(compared.compare(studies)),
+        Forest=Forest,
+    )

@@ -1,0 +1,120 @@
+"""A consortium as its coordinator sees it: its members, what it has spent, and the next thing to do."""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from fedbucket._version import __version__
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.heartbeats import Presence, read_presence
+from fedbucket.protocol.consortium.offers import Offer, read_offers
+from fedbucket.protocol.consortium.records import MemberEntry, Members
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.versions import is_older
+from fedbucket.studies.members.liveness_text import describe_age
+from fedbucket.studies.monitor.overview import StudyDetails
+from fedbucket.studies.monitor.spending import TableSpending, sum_spending
+from fedbucket.studies.monitor.status_text import OVERDUE, format_wait
+from fedbucket.ui.console.study_rows import is_held_up
+from fedbucket.wording import count, some
+
+_AWAITED = {"decision": "decision", "heartbeat": "heartbeat", "update": "update", "shares": "unmasking answer"}
+
+
+@dataclass(frozen=True)
+class MemberRow:
+    """What the parent bucket shows of a member. It never holds the reason for a failure."""
+
+    id: str
+    presence: Presence
+    tables: list[str]
+    awaited: list[str]
+
+    @property
+    def last_seen(self) -> str:
+        """When its last heartbeat came."""
+        return describe_age(self.presence)
+
+    @property
+    def is_older(self) -> bool:
+        """Whether it runs an earlier version than this console."""
+        return self.presence.version is not None and is_older(self.presence.version, __version__)
+
+
+@dataclass(frozen=True)
+class NextStep:
+    """What the coordinator should do now.
+
+    Attributes:
+        command: what to type, if the console cannot do it.
+        study: the study that it is about.
+    """
+
+    title: str
+    reason: str
+    command: str | None = None
+    study: str | None = None
+
+
+@dataclass(frozen=True)
+class ConsortiumView:
+    """The coordinator's overview of one consortium."""
+
+    members: Members
+    rows: list[MemberRow]
+    spending: list[TableSpending]
+    next_step: NextStep
+
+
+def view_consortium(store: Store, members: Members, studies: Sequence[StudyDetails]) -> ConsortiumView:
+    """Return the overview of a consortium, given all studies of its bucket."""
+    name = members.consortium
+    own = [each for each in studies if keys.consortium_of(each.study.federation) == name]
+    now = next(store.list(keys.Members.prefix(consortium=name))).now
+    offers = read_offers(store, members)
+    rows = [
+        MemberRow(
+            member.id,
+            read_presence(store, name, member.id, now),
+            _list_tables(member, offers),
+            _list_awaited(member.id, own),
+        )
+        for member in members.members
+    ]
+    next_step = _choose_next_step(store.url, members, read_presence(store, name, None, now), own)
+    return ConsortiumView(members, rows, sum_spending(own), next_step)
+
+
+def _list_tables(member: MemberEntry, offers: Sequence[Offer]) -> list[str]:
+    size = f"{member.examples:,}" if member.examples else "no size"
+    return [f"default table ({size})", *(offer.in_words for offer in offers if offer.client == member.id)]
+
+
+def _list_awaited(client: str, studies: Sequence[StudyDetails]) -> list[str]:
+    blockings = [each.status.blocking for each in studies if each.status and each.status.blocking]
+    awaited = Counter(_AWAITED[blocking.awaited] for blocking in blockings if client in blocking.clients)
+    return [count(number, what) for what, number in awaited.items()]
+
+
+def _choose_next_step(url: str, members: Members, parent: Presence, studies: Sequence[StudyDetails]) -> NextStep:
+    if not members.members:
+        reason = "Send each organisation the invitation. It runs `fedbucket join`, and sends back its card."
+        return NextStep("admit the members", reason, f"fedbucket admit CARD… --parent {url}")
+    statuses = [each.status for each in studies if each.status is not None and not each.status.finished]
+    is_overdue = any((status.parent_due or 0) >= OVERDUE for status in statuses)
+    if is_overdue or parent.is_silent or (parent.last_seen is None and not studies):
+        reason = "No study advances without it. If it is deployed as cloud functions, check those."
+        return NextStep("run the parent", reason, f"fedbucket parent run --parent {url}")
+    for status in sorted(statuses, key=lambda status: status.waiting):
+        blocking = status.blocking
+        if blocking is None or not (status.waiting or is_held_up(status)):
+            continue
+        action = "to decide" if blocking.awaited == "decision" else "to look at their console"
+        reason = f"The study has waited for {format_wait(blocking.since)}."
+        return NextStep(f"ask {some(blocking.clients)} {action}", reason, study=status.federation)
+    if statuses:
+        return NextStep("wait for the result", "A study is running.", study=statuses[0].federation)
+    if not studies:
+        return NextStep("propose a first study", "A count of the eligible rows costs least.")
+    newest = max(studies, key=lambda each: each.proposed_at or 0.0).study.federation
+    return NextStep("read the newest result, or propose a study", "No study is open.", study=newest)

@@ -1,0 +1,102 @@
+"""The coordinator's pages: the overview, stopping a study, and deriving a further one."""
+
+from typing import Any
+
+from flask import Blueprint, abort, request, url_for
+
+from fedbucket.protocol.consortium.records import Members
+from fedbucket.protocol.errors import ConsentRefused, FedbucketError, RequestError, StoreError
+from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import by_path
+from fedbucket.protocol.stores import Store
+from fedbucket.studies.members.membership import find_consortium
+from fedbucket.studies.monitor.stopping import ask_to_stop, describe_ending, stop_federation
+from fedbucket.studies.propose.changes import parse_value
+from fedbucket.studies.propose.preparation import FromStudy, prepare_study
+from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.ui.console import proposals
+from fedbucket.ui.console.pages import current_party, read_field, render, render_notice
+from fedbucket.ui.console.study_rows import list_rows, read_order
+from fedbucket.ui.console.surveys import survey_bucket
+
+pages = Blueprint("coordinator", __name__)
+
+_FIELDS = {"new_name": "name", "purpose": "study.purpose", "privacy.epsilon": "privacy.epsilon", "rounds": "rounds"}
+
+
+@pages.get("/")
+def overview() -> str:
+    """List the studies and each consortium's members."""
+    survey, order = survey_bucket(current_party()), read_order()
+    return render("coordinator.html", survey=survey, rows=list_rows(survey.studies, order), order=order)
+
+
+@pages.route("/studies/<name>/stop", methods=["GET", "POST"])
+def stop(name: str) -> str:
+    """Ask whether to stop a study, and stop it."""
+    party = current_party()
+    store = party.open_study(name)
+    with party.changing:
+        if (ended := describe_ending(store, name)) is not None:
+            raise ConsentRefused(f"{name} has already ended: {ended}")
+        if request.method != "POST":
+            return render("stop.html", name=name, question=ask_to_stop(name))
+        denied = stop_federation(store, name, party.source)
+    outcome = describe_ending(store, name) or "The final model follows at the aggregator's next sweep."
+    problems = [f"The final model could not be committed from here: {denied}"] if denied else []
+    return render_notice(f"Stop of {name} requested", "Clients start no new release.", outcome, *problems, name=name)
+
+
+@pages.route("/studies/<name>/derive", methods=["GET", "POST"])
+def derive(name: str) -> str | tuple[str, int]:
+    """Ask what should differ in a further study, and show the changes. Nothing is published."""
+    store, members = _open_consortium(name)
+    form = {"name": name, "earlier": read_settings(store, name), "members": members}
+    if request.method != "POST" or read_field("edit"):
+        return render("derive.html", **form, error=None)
+    try:
+        prepared = prepare_study(FromStudy(store, members, name), _read_request(members))
+        changes = prepared.derivation.changes if prepared.derivation else None
+        addresses = url_for("coordinator.propose", name=name), url_for("coordinator.derive", name=name)
+        fields = list(request.form.items(multi=True))
+        return proposals.render_preview(store, prepared, addresses, fields, changes)
+    except StoreError:
+        raise
+    except (FedbucketError, ValueError) as error:
+        return render("derive.html", **form, error=proposals.describe_mistake(error)), 422
+
+
+@pages.post("/studies/<name>/propose")
+def propose(name: str) -> str:
+    """Publish the derived study that was shown."""
+    store, members = _open_consortium(name)
+    with current_party().changing:
+        return proposals.publish_shown(store, prepare_study(FromStudy(store, members, name), _read_request(members)))
+
+
+def _open_consortium(name: str) -> tuple[Store, Members]:
+    if (consortium := consortium_of(name)) is None:
+        abort(404, "Only a consortium's study can be the basis of another.")
+    store = current_party().open_study(name)
+    return store, find_consortium(store, consortium)
+
+
+def _read_request(members: Members) -> StudyRequest:
+    if not read_field("new_name"):
+        raise RequestError("name", "is missing")
+    typed = [f"{path}={read_field(path)}" for path in ("privacy.epsilon", "rounds") if read_field(path)]
+    changes = proposals.read_other_settings([*typed, *read_field("settings").splitlines()])
+    _refuse_overridden_fields(changes)
+    included = proposals.read_included()
+    without = [client for client in members.signing_keys if client not in included]
+    return StudyRequest(read_field("new_name"), read_field("purpose") or None, changes, without, included)
+
+
+def _refuse_overridden_fields(changes: dict[str, Any]) -> None:
+    """Raise RequestError if a setting, or a table of settings, gives a field another value than the typed one."""
+    given = by_path({path: value for path, value in changes.items() if path != "client"})  # it may be malformed
+    for field, path in _FIELDS.items():
+        typed = read_field(field)
+        if typed and path in given and given[path] not in (typed, parse_value(typed)):
+            raise RequestError("other_settings", f"{path} is given twice, as {typed} and as {given[path]}")

@@ -1,0 +1,167 @@
+"""What the form of a new study offers, and the values with which it starts."""
+
+import csv
+import io
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from werkzeug.datastructures import MultiDict
+
+from fedbucket.learners.proposals.defaults import ADDITIONS, choose_epsilon
+from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
+from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.settings.tables.cohort import Criterion
+from fedbucket.protocol.settings.tables.regression import AUTO, source_column
+from fedbucket.ui.console.study_source import Source
+
+
+class Kind(NamedTuple):
+    """A kind of study that the form offers, and its value of `table.model`."""
+
+    title: str
+    question: str
+    model: str
+
+
+KINDS = {
+    "count": Kind("Count", "How many rows are eligible?", "counts"),
+    "baseline": Kind("Baseline table", "Who are they? “Table 1” of a paper.", "statistics"),
+    "odds": Kind("Odds ratios", "What is associated with an outcome?", "glm"),
+    "survival": Kind("Survival", "How long until an event?", "survival"),
+    "prediction": Kind("Prediction", "What is one case’s risk?", DEFAULT_MODEL),
+    "validation": Kind("Validation", "How well does a given model work?", "validation"),
+}
+CONDITIONS = {
+    "=": "is",
+    "in": "is one of",
+    "not in": "is none of",
+    ">=": "is at least",
+    ">": "is above",
+    "<=": "is at most",
+    "<": "is below",
+}
+SCORE, COLUMN = "a score", "a column"
+"""The values of the field `validated` that name no study."""
+AS_DRAFTED = "draft"
+"""The kind of an uploaded analysis that the fields cannot express."""
+_SIGNS = {"at_least": ">=", "above": ">", "at_most": "<=", "below": "<"}
+
+
+def find_drafted_kind(source: Source) -> str | None:
+    """Return the kind whose fields hold all of an uploaded draft's analysis; None for any other source."""
+    schema = source.schema
+    if not source.is_whole_study:
+        return None
+    if schema.is_regression:
+        inputs, group = schema.regression.inputs, schema.survival.group if schema.survival else None
+        has_column_twice = inputs is not None and len(inputs) > len(schema.features)
+        has_group_apart = bool(inputs) and group is not None and group not in schema.features
+        if has_column_twice or has_group_apart or schema.family not in (None, "binomial"):
+            return AS_DRAFTED
+    kinds = {kind.model: name for name, kind in KINDS.items() if name != "validation"} | {"trees": "prediction"}
+    return kinds.get(schema.model, AS_DRAFTED)
+
+
+def list_kinds(source: Source) -> dict[str, Kind]:
+    """Return the kinds of study that the form offers on a source, by their values."""
+    if find_drafted_kind(source) != AS_DRAFTED:
+        return KINDS
+    return {AS_DRAFTED: Kind("As drafted", "The analysis in your file, unchanged.", source.schema.model), **KINDS}
+
+
+def fill_defaults(source: Source) -> MultiDict[str, str]:
+    """Return the fields of a form that starts from the source's own outcome, inputs and criteria."""
+    schema = source.schema
+    places = {name: str(place) for place, name in enumerate(schema.columns)}
+    form = MultiDict({"kind": "count", "privacy": "suggested", "table": source.table_label, "site_effects": AUTO})
+    form["target"] = places[schema.target]
+    if len(schema.classes) == 2:
+        form["event"] = f"{places[schema.target]}:{schema.classes.index(schema.positive_class)}"
+    if schema.survival is not None:
+        form["time"] = places[schema.survival.time]
+        form["grid"] = ", ".join(f"{time:g}" for time in schema.survival.grid)
+    form.setlist("described", list(places.values()))
+    form.setlist("inputs", [places[name] for name in schema.features])
+    for name, criterion in schema.include.items():
+        for sign, value in split_criterion(criterion):
+            form.update({"column": places[name], "condition": sign, "value": value})
+    _fill_words(form, schema)
+    if schema.model == DEFAULT_MODEL and (source.is_whole_study or source.earlier is not None):
+        form.update({f"no_{name}": "yes" for name in ADDITIONS if not getattr(schema, name)})
+    if source.earlier is None and schema.is_regression:
+        _fill_terms(form, schema, places)
+    if source.is_whole_study:
+        _fill_choices(form, source, places)
+    return form
+
+
+def _fill_words(form: MultiDict[str, str], schema: Table) -> None:
+    form["noun"] = schema.noun or ""
+    for place, column in enumerate(schema.columns.values()):
+        for setting, text in column.model_dump(include={"label", "unit"}).items():
+            form[f"{setting}-{place}"] = text
+        if isinstance(column, Category) and column.reference in column.levels:
+            form[f"reference-{place}"] = str(column.levels.index(column.reference))
+
+
+def _fill_terms(form: MultiDict[str, str], schema: Table, places: Mapping[str, str]) -> None:
+    def locate(term: str) -> str:
+        return places[source_column(term, schema.columns)]
+
+    section = schema.regression
+    form.setlist("logged", [locate(term) for term in section.inputs or () if term not in places])
+    for first, second in section.interactions:
+        form.update({"first": locate(first), "second": locate(second)})
+    if section.main_input:
+        form["main"] = locate(section.main_input)
+    if not section.site_effects:
+        del form["site_effects"]
+    elif section.site_effects != AUTO:
+        form["site_effects"] = "yes"
+    if schema.survival is not None and schema.survival.horizon:
+        form["horizon"] = f"{schema.survival.horizon:g}"
+    if schema.survival is not None and schema.survival.group:
+        form["by"] = places[schema.survival.group]
+
+
+def _fill_choices(form: MultiDict[str, str], source: Source, places: Mapping[str, str]) -> None:
+    schema = source.schema
+    form["kind"] = find_drafted_kind(source) or form["kind"]
+    form["purpose"] = source.draft.get("study", {}).get("purpose", "")
+    if form["kind"] == "prediction":
+        form["method"] = schema.model
+    if form["kind"] == "baseline" and schema.baseline is not None and schema.baseline.by:
+        form["by"] = places[schema.baseline.by]
+    if schema.per_site:
+        form["per_site"] = "yes"
+    if source.draft["privacy"]["mechanism"] == "none":
+        form["privacy"] = "none"
+
+
+def suggest_epsilon(source: Source, kind: str) -> float:
+    """Return the default ε of a kind of study. An uploaded draft keeps its own."""
+    inherited = (source.draft.get("privacy") or {}).get("epsilon")
+    if inherited is not None and kind == find_drafted_kind(source):
+        return float(inherited)
+    return choose_epsilon(list_kinds(source)[kind].model, source.schema.model, inherited)
+
+
+def list_events(schema: Table) -> dict[str, tuple[str, str]]:
+    """Return the column and the level of each possible event, by its value in the form."""
+    return {
+        f"{place}:{index}": (name, level)
+        for place, (name, column) in enumerate(schema.columns.items())
+        if isinstance(column, Category) and len(column.levels) == 2
+        for index, level in reversed(list(enumerate(column.levels)))
+    }
+
+
+def split_criterion(criterion: Criterion) -> list[tuple[str, str]]:
+    """Return a criterion as the conditions and values of the form."""
+    if criterion.one_of is None:
+        return [(_SIGNS[name], str(bound).removesuffix(".0")) for name, bound in criterion.bounds.items()]
+    if len(criterion.one_of) == 1 and criterion.one_of[0]:
+        return [("=", criterion.one_of[0])]
+    line = io.StringIO()
+    csv.writer(line, quoting=csv.QUOTE_ALL).writerow(criterion.one_of)
+    return [("in", line.getvalue().strip())]

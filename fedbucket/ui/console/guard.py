@@ -1,0 +1,107 @@
+"""Who may use the console: the link's secret, the cookie, Host, Origin and the CSRF token."""
+
+import hmac
+from collections.abc import Callable
+from urllib.parse import urlsplit
+
+from flask import Flask, abort, g, redirect, request
+from werkzeug.wrappers import Response
+
+from fedbucket.loopback import is_loopback_host
+from fedbucket.protocol.errors import SettingsError
+
+COOKIE = "fedbucket-console"
+_POLICY = "default-src 'none'; base-uri 'none'; frame-ancestors 'none'; "
+_PAGE_POLICY = _POLICY + "form-action 'self'; style-src 'self'; script-src 'self'; connect-src 'self'"
+_DOCUMENT_POLICY = _POLICY + "form-action 'none'; style-src 'unsafe-inline'"  # a report has its styles inline
+_HEADERS = {
+    "Cache-Control": "no-store",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "same-origin",  # with no-referrer, a form's Origin would be null
+    "X-Content-Type-Options": "nosniff",
+}
+_USE_LINK = "Open the link that the console printed when it started. Each start makes a new link."
+
+
+class Guard:
+    """The secrets of one start of the console, and the checks of each request.
+
+    Args:
+        make_token: returns unguessable URL-safe text for a number of bytes, as `secrets.token_urlsafe` does.
+        origin: where the site's own proxy serves the console, such as https://console.example.org.
+
+    Attributes:
+        prefix: the random path of all pages. Browsers send a cookie to every port of a host, so only its path keeps
+            it from another user's server on this machine.
+    """
+
+    def __init__(self, make_token: Callable[[int], str], origin: str | None = None) -> None:
+        self.origin = _parse_origin(origin) if origin else None
+        self.secret, self.csrf_token, self._session = make_token(32), make_token(32), make_token(32)
+        self.prefix = f"/{make_token(12)}"
+        self._make_token = make_token
+        self._single_use: list[str] = []
+
+    def issue_single_use_secret(self) -> str:
+        """Return a secret for a browser's command line, which other users of the machine can read."""
+        self._single_use.append(secret := self._make_token(32))
+        return secret
+
+    def protect(self, app: Flask) -> None:
+        """Check every request to `app`, and add the security headers to every response."""
+        app.before_request(self._check_request)
+        app.after_request(_add_headers)
+
+    def _check_request(self) -> Response | None:
+        origins = self._list_origins()
+        if not origins:
+            abort(403, "The console does not answer under this host name. Behind a proxy, start it with --origin.")
+        if request.path == "/" and request.method == "GET":
+            return self._exchange_secret()
+        if not _is_equal(request.cookies.get(COOKIE, ""), self._session):
+            abort(403, _USE_LINK)
+        g.is_admitted = True
+        is_read = request.method in {"GET", "HEAD"}
+        if request.headers.get("Origin", origins[0] if is_read else None) not in origins:
+            abort(403, "The request came from another site. Nothing was changed.")
+        if not is_read and not _is_equal(request.form.get("csrf", ""), self.csrf_token):
+            abort(403, "The form did not come from this console. Nothing was changed.")
+        return None
+
+    def _list_origins(self) -> list[str]:
+        """Return the origins that may post under the request's Host; none for a foreign name (DNS rebinding)."""
+        host = request.headers.get("Host", "").lower()
+        if self.origin and host == urlsplit(self.origin).netloc:
+            return [self.origin]
+        return [f"http://{host}"] if is_loopback_host(host) else []
+
+    def _exchange_secret(self) -> Response:
+        given = request.args.get("secret", "")
+        if any(_is_equal(given, secret) for secret in self._single_use):
+            self._single_use.clear()
+        elif not _is_equal(given, self.secret):
+            abort(403, _USE_LINK)
+        response = redirect(f"{self.prefix}/", 303)
+        is_secure = self._list_origins()[0].startswith("https:")
+        response.set_cookie(COOKIE, self._session, path=self.prefix, httponly=True, samesite="Lax", secure=is_secure)
+        return response
+
+
+def _parse_origin(origin: str) -> str:
+    parts = urlsplit(origin.lower())
+    if parts.scheme != "https" or not parts.hostname or parts.username or parts.path.strip("/") or parts.query:
+        raise SettingsError("--origin", [f"expected https://HOST or https://HOST:PORT, got {origin!r}"])
+    return f"https://{parts.netloc.removesuffix(':443')}"
+
+
+def _is_equal(given: str, expected: str) -> bool:
+    return hmac.compare_digest(given.encode(errors="replace"), expected.encode())
+
+
+def _add_headers(response: Response) -> Response:
+    response.headers.update(_HEADERS)
+    response.headers["Content-Security-Policy"] = _DOCUMENT_POLICY if g.get("is_document") else _PAGE_POLICY
+    if g.get("is_document"):
+        response.headers["Fedbucket-Document"] = "yes"  # a live page then reloads, instead of updating itself
+    return response

@@ -1,0 +1,239 @@
+"""A member's pages: the overview, the review, the decisions and the fingerprint."""
+
+from pathlib import PurePath
+from typing import cast, get_args
+
+from flask import Blueprint, abort, redirect, request, url_for
+from werkzeug.wrappers import Response
+
+from fedbucket.client.consortium.deciding import record_withdrawal
+from fedbucket.client.consortium.member import Member
+from fedbucket.files import private_scratch
+from fedbucket.protocol.consortium.records import DeclineCode, proposal_key
+from fedbucket.protocol.errors import ConsentRefused, PrivacyError, UpgradeNeeded
+from fedbucket.protocol.settings import FederationSettings, read_client
+from fedbucket.protocol.settings.client import DEFAULT_TABLE
+from fedbucket.studies.approve import decisions, questions
+from fedbucket.studies.approve.local_checks import run_local_checks
+from fedbucket.studies.approve.review import Review, review_study
+from fedbucket.studies.approve.review_sheet import write_sheet
+from fedbucket.studies.approve.review_summary import summarize_review
+from fedbucket.studies.approve.review_text import describe_decision, list_sections
+from fedbucket.studies.budget.budget_text import describe_typical_studies
+from fedbucket.studies.members.member_access import (
+    describe_relay,
+    is_waiting,
+    open_member,
+    refresh_study,
+    relay_decision,
+    study_store,
+)
+from fedbucket.ui.console.client_health import open_health
+from fedbucket.ui.console.pages import current_party, read_field, render, render_notice, require_shown, show_document
+from fedbucket.ui.console.study import render_newer_study
+from fedbucket.ui.console.study_rows import list_rows, read_order
+from fedbucket.ui.console.surveys import survey_member
+
+pages = Blueprint("member", __name__)
+
+_REFUSAL_LIFETIME = decisions.DEFAULT_DAYS * 86400
+
+
+@pages.get("/")
+def overview() -> str:
+    """List the studies and the budgets, as `fedbucket studies` does."""
+    survey, order = survey_member(current_party()), read_order()
+    tables = read_client(current_party().client_file).list_tables()
+    return render(
+        "member.html",
+        survey=survey,
+        client_state=survey.client_state,
+        rows=list_rows(survey.studies, order),
+        order=order,
+        own_tables={
+            name: PurePath(table.data).name if name == DEFAULT_TABLE else name for name, table in tables.items()
+        },
+        describe_typical_studies=describe_typical_studies,
+    )
+
+
+@pages.post("/retry")
+def retry() -> Response:
+    """Ask the client on this machine to try again at once."""
+    folder = open_health(current_party())
+    if not folder.is_running():
+        raise ConsentRefused("Our client is not running on this machine: start `fedbucket client run`.")
+    folder.request_retry()
+    return redirect(url_for("member.overview"), 303)
+
+
+@pages.post("/studies/<name>/review")
+def review(name: str) -> str:
+    """Run the local checks, and show the review with the forms that decide."""
+    try:
+        member, settings = _open_study(name)
+    except UpgradeNeeded as error:
+        return render_newer_study(name, error)
+    return _render_review(member, _build_review(member, settings))
+
+
+@pages.post("/studies/<name>/sheet")
+def sheet(name: str) -> str:
+    """Show the printable sheet."""
+    member, settings = _open_study(name)
+    with private_scratch() as folder:
+        write_sheet(path := folder / "sheet.html", _build_review(member, settings), member.clock())
+        return show_document(path.read_text(encoding="utf-8"), name)
+
+
+@pages.post("/studies/<name>/fingerprint")
+def fingerprint(name: str) -> str:
+    """Show the member list's fingerprint for reading aloud. It is a POST because it pins the copy of the study."""
+    member, settings = _open_study(name)
+    members = review_study(member, settings, None).members
+    if members is None:
+        raise ConsentRefused("the member list that the study names was not published: ask the parent")
+    return render("fingerprint.html", name=name, members=members)
+
+
+@pages.post("/studies/<name>/approve")
+def approve(name: str) -> str | tuple[str, int]:
+    """Record an approval. The review is built again, since the console keeps nothing between two requests."""
+    with current_party().changing:
+        member, settings = _open_undecided(name)
+        current = _build_review(member, settings)
+        confirmed = _read_confirmed(current)
+        try:
+            _require_shown_table(current)
+            lifetime = decisions.parse_lifetime(f"{read_field('days')}d")
+            given = read_field("fingerprint") or None
+            decided = decisions.approve(member, current, confirmed, given, _read_decider(), lifetime)
+        except (ConsentRefused, ValueError) as error:
+            return _render_review(member, current, str(error)), 409
+        return _relay(member, name, f"{name} is approved", describe_decision(decided))
+
+
+@pages.post("/studies/<name>/confirm-table")
+def confirm_table(name: str) -> str | tuple[str, int]:
+    """Let an approval hold for a changed table."""
+    with current_party().changing:
+        member, settings = _open_study(name)
+        require_shown(settings.name, settings.sha256)
+        current = _build_review(member, settings)
+        try:
+            _require_shown_table(current)
+            decisions.confirm_table(member, current, _read_confirmed(current), _read_decider())
+        except (ConsentRefused, PrivacyError) as error:
+            return _render_review(member, current, str(error)), 409
+        relay_decision(current_party().client_file, member, settings.name)
+        return render_notice(f"The table of {name} is confirmed", "The approval now holds for it.", name=name)
+
+
+def _read_confirmed(current: Review) -> list[questions.Topic]:
+    """Return the ticked topics. A box confirms its question's text, so that "5 of 10 rounds" does not confirm 3."""
+    ticked = request.form.getlist("confirmed")
+    return [question.topic for question in questions.list_questions(current) if question.text in ticked]
+
+
+def _require_shown_table(current: Review) -> None:
+    shown, table = read_field("table"), current.table.current
+    if shown and table is not None and shown != table.sha256:
+        raise ConsentRefused("nothing was recorded: the table has changed since this page was shown. Review it again")
+
+
+@pages.post("/studies/<name>/decline")
+def decline(name: str) -> str:
+    """Record a refusal."""
+    if (code := read_field("code")) not in get_args(DeclineCode):
+        abort(400, "Choose one of the reasons.")
+    with current_party().changing:
+        try:
+            member, settings = _open_undecided(name)
+        except UpgradeNeeded as error:
+            return _decline_newer(name, error.settings_sha256, cast(DeclineCode, code))
+        current = review_study(member, settings, None)
+        decided = decisions.decline(member, current, cast(DeclineCode, code), _read_decider(), _REFUSAL_LIFETIME)
+        return _relay(member, name, f"{name} is declined", describe_decision(decided))
+
+
+def _decline_newer(name: str, settings_sha256: str, code: DeclineCode) -> str:
+    party = current_party()
+    member = open_member(party.client_file)
+    name = decisions.select_study_to_review(member, name, party.source)
+    require_shown(name, settings_sha256)
+    decisions.decline_newer(member, name, settings_sha256, code, _read_decider(), _REFUSAL_LIFETIME)
+    return _relay(member, name, f"{name} is declined", "Your other studies are not affected.")
+
+
+@pages.route("/studies/<name>/withdraw", methods=["GET", "POST"])
+def withdraw(name: str) -> str:
+    """Ask whether to leave a study, and record the withdrawal. Neither needs the parent bucket."""
+    party = current_party()
+    member = open_member(party.client_file)
+    name = decisions.select_study_to_leave(member, name, party.source)
+    if decisions.is_known_to_be_over(member, name):
+        raise ConsentRefused(f"{name} has already ended: there is nothing to withdraw from")
+    if request.method != "POST":
+        return render("withdraw.html", name=name, question=questions.ask_to_withdraw(member, name))
+    with party.changing:
+        record_withdrawal(member, name, _read_decider())
+        consequence = "No further round is charged, and its reservation is free."
+        return _relay(member, name, f"{member.id} has withdrawn from {name}", consequence)
+
+
+def _open_study(name: str) -> tuple[Member, FederationSettings]:
+    party = current_party()
+    member = open_member(party.client_file)
+    return member, refresh_study(member, decisions.select_study_to_review(member, name, party.source))
+
+
+def _open_undecided(name: str) -> tuple[Member, FederationSettings]:
+    member, settings = _open_study(name)
+    require_shown(settings.name, settings.sha256)
+    decisions.require_undecided(member, settings.name)
+    return member, settings
+
+
+def _build_review(member: Member, settings: FederationSettings) -> Review:
+    granted = read_field("other_budget")
+    other_epsilon = decisions.parse_epsilon(granted) if granted else None
+    checks = run_local_checks(member, current_party().client_file.resolve().parent, settings)
+    return review_study(member, settings, checks, other_epsilon)
+
+
+def _render_review(member: Member, current: Review, error: str | None = None) -> str:
+    name, sections = current.settings.name, list_sections(current)
+    is_open = current.approval is None and is_waiting(member.state, name)
+    if is_open and current.needs_fingerprint and current.members:  # beside the field, it would be copied into it
+        own = current.members.fingerprint
+        sections["Parties"] = [paragraph.replace(f" {own}", "") for paragraph in sections["Parties"]]
+        error = error and error.replace(f"the fingerprint {own}", "another fingerprint")
+    return render(
+        "review.html",
+        name=name,
+        review=current,
+        summary=summarize_review(current),
+        sections=sections,
+        decision=describe_decision(current),
+        deadline=_find_deadline(member, current.settings) if is_open else None,
+        is_open=is_open,
+        questions=questions,
+        default_days=decisions.DEFAULT_DAYS,
+        error=error,
+    )
+
+
+def _find_deadline(member: Member, settings: FederationSettings) -> float:
+    assert settings.study is not None, "only a study is reviewed"
+    return study_store(member, settings.name).stat(proposal_key(settings.name)).created + settings.study.wait
+
+
+def _read_decider() -> str:
+    if not (decider := read_field("decider")):
+        raise ConsentRefused("nothing was recorded: enter the name of the person who decides")
+    return decider
+
+
+def _relay(member: Member, name: str, title: str, outcome: str) -> str:
+    not_sent = relay_decision(current_party().client_file, member, name)
+    return render_notice(title, outcome, describe_relay(not_sent), name=name)

@@ -1,0 +1,253 @@
+"""The coordinator's form for a new table study of any kind. Nothing is kept between its pages."""
+
+from dataclasses import dataclass
+from functools import cached_property, partial
+from itertools import count
+from typing import Any
+
+from flask import Blueprint, abort, request, url_for
+from werkzeug.datastructures import MultiDict
+
+from fedbucket.learners.proposals.defaults import can_mask
+from fedbucket.protocol.consortium.offers import Offer, read_offers, select_offers
+from fedbucket.protocol.consortium.records import Members, list_studies
+from fedbucket.protocol.errors import FedbucketError, RequestError, SettingsError, StoreError
+from fedbucket.protocol.keys import study_name
+from fedbucket.protocol.settings import Table, check_identifier
+from fedbucket.protocol.settings.optional_masks import are_masks_optional
+from fedbucket.protocol.stores import Store, open_store
+from fedbucket.studies.members.membership import find_consortium, list_consortiums
+from fedbucket.studies.monitor.overview import StudyDetails
+from fedbucket.studies.propose.derivation import read_final_model, read_study
+from fedbucket.studies.propose.preparation import FromDraft, PreparedStudy, prepare_study
+from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.ui.console import form_choices, proposals, study_source
+from fedbucket.ui.console.pages import current_party, read_field, render
+from fedbucket.ui.console.study import explain_no_scoring
+from fedbucket.ui.console.study_form import StudyForm
+from fedbucket.ui.console.study_source import Source
+from fedbucket.wording import series
+
+pages = Blueprint("new_study", __name__)
+
+_SET_BY_FIELDS = ("name", "privacy.epsilon", "privacy.mechanism", "privacy", "study.purpose", "table.model", "table")
+
+
+@dataclass(frozen=True)
+class _Consortium:
+    store: Store
+    members: Members
+
+    @cached_property
+    def studies(self) -> list[StudyDetails]:
+        return proposals.list_consortium_studies(self.members.consortium)
+
+    @cached_property
+    def offers(self) -> list[Offer]:
+        return read_offers(self.store, self.members)
+
+
+@pages.get("/new")
+def start() -> str:
+    """Show the form, on the columns of the earlier study that has most; without one, ask for a file."""
+    store = open_store(current_party().source)
+    names = list_consortiums(store)
+    if len(names) != 1 and not request.args.get("consortium"):
+        return render("choose_consortium.html", consortiums=names)
+    consortium = _open_consortium()
+    schemas = study_source.list_schemas(consortium.studies)
+    source = _read_source(consortium)
+    if source is None and schemas:
+        source = study_source.from_study(study_source.choose_widest(schemas))
+    return _render_form(consortium, source)
+
+
+@pages.post("/new")
+def check() -> str | tuple[str, int]:
+    """Take an upload, return to the form, or show the study as its members will see it. Nothing is published."""
+    consortium, source = _open_consortium(), None
+    try:
+        if "upload" in request.files:
+            return _render_form(consortium, study_source.from_upload(request.files["upload"], consortium.members))
+        source = _read_source(consortium) or abort(400, "Start again from New study.")
+        switched = _render_other_table(consortium) if _is_other_table(source) else None
+        if switched is not None:
+            return switched, 422
+        if read_field("edit") or read_field("add") or read_field("add_interaction"):
+            return _render_form(consortium, source, request.form)
+        name = read_field("new_name") or _suggest_name(consortium)
+        fields = [(key, value) for key, value in request.form.items(multi=True) if key != "new_name"]
+        return proposals.render_preview(
+            consortium.store,
+            _prepare(consortium, source, name),
+            (url_for("new_study.propose"), url_for("new_study.check")),
+            [*fields, ("chosen_name", name), ("new_name", read_field("new_name"))],
+        )
+    except StoreError:
+        raise
+    except (FedbucketError, ValueError) as error:
+        return _render_form(
+            consortium, source, request.form if source else None, proposals.describe_mistake(error)
+        ), 422
+
+
+@pages.post("/new/propose")
+def propose() -> str:
+    """Publish the study that was shown."""
+    consortium = _open_consortium()
+    source = _read_source(consortium) or abort(400, "Start again from New study.")
+    with current_party().changing:
+        return proposals.publish_shown(consortium.store, _prepare(consortium, source, read_field("chosen_name")))
+
+
+def _open_consortium() -> _Consortium:
+    store = open_store(current_party().source)
+    return _Consortium(store, find_consortium(store, request.values.get("consortium") or None))
+
+
+def _read_source(consortium: _Consortium) -> Source | None:
+    if read_field("draft"):
+        return study_source.read_carried(read_field("draft"))
+    study = request.values.get("source")
+    return study_source.from_study(read_study(consortium.store, consortium.members, study)) if study else None
+
+
+def _render_form(
+    consortium: _Consortium, source: Source | None, form: MultiDict[str, str] | None = None, error: str | None = None
+) -> str:
+    values = {"members": consortium.members, "schemas": study_source.list_schemas(consortium.studies), "error": error}
+    if source is None:
+        return render("new_study.html", source=None, **values)
+    if form is None:
+        form = form_choices.fill_defaults(source)
+        form.setlist("included", list(consortium.members.signing_keys))
+    finished = [each.settings for each in consortium.studies if each.study.state == "finished" and each.settings]
+    return render(
+        "new_study.html",
+        source=source,
+        form=form,
+        choices=form_choices,
+        offers=consortium.offers,
+        models=[settings for settings in finished if explain_no_scoring(settings) is None],
+        criteria=[*zip(*map(form.getlist, ("column", "condition", "value")), strict=False)],
+        interactions=[*zip(form.getlist("first"), form.getlist("second"), strict=False)],
+        **values,
+    )
+
+
+def _suggest_name(consortium: _Consortium) -> str:
+    kind, prefix = read_field("kind"), consortium.members.consortium
+    taken = set(list_studies(consortium.store, prefix))
+    names = (kind if number == 1 else f"{kind}-{number}" for number in count(1))
+    return next(name for name in names if study_name(prefix, name) not in taken)
+
+
+def _prepare(consortium: _Consortium, source: Source, name: str) -> PreparedStudy:
+    """Return the study that the posted form asks for; raises FedbucketError."""
+    store, members = consortium.store, consortium.members
+    form = StudyForm(request.form, source, _read_validated(consortium))
+    analysis = form.read_analysis(partial(read_final_model, store, members))
+    included = proposals.read_included()
+    asked = StudyRequest(
+        _check_name(name),
+        _read_purpose(),
+        {
+            **form.list_kept_settings(),
+            "privacy": form.read_privacy(),
+            **_keep_sizes(source, members, included),
+            **_read_other_settings(),
+        },
+        without=[client for client in members.signing_keys if client not in included],
+        masked=None if can_mask(len(included), form.is_per_site) or are_masks_optional(source.draft, ()) else False,
+        analysis=analysis,
+        event_rate=form.event_rate,
+        scope=form.read_scope(),
+        table=_read_table(consortium, source, included),
+    )
+    return prepare_study(FromDraft(store, members, form.narrow_draft(), earlier=source.earlier), asked)
+
+
+def _read_validated(consortium: _Consortium) -> Table | None:
+    study = read_field("validated")
+    if read_field("kind") != "validation" or study in (form_choices.SCORE, form_choices.COLUMN):
+        return None
+    return read_study(consortium.store, consortium.members, study).table
+
+
+def _check_name(name: str) -> str:
+    try:
+        check_identifier(name)
+    except SettingsError:
+        raise RequestError("name", f"expected lower-case letters, digits and hyphens, got {name!r}") from None
+    return name
+
+
+def _read_purpose() -> str:
+    if not read_field("purpose"):
+        raise RequestError("purpose", "is missing: say why the study is run, for the people who approve it")
+    return read_field("purpose")
+
+
+def _read_table(consortium: _Consortium, source: Source, included: list[str]) -> str:
+    label = read_field("table")
+    offered = select_offers(consortium.offers, label)
+    missing = [client for client in included if label and client not in offered]
+    if missing:
+        problem = f"{label!r} is not offered by {series(missing)}: ask for an offer, or untick them"
+        raise RequestError("table", problem, related=["included"])
+    if _is_other_table(source):
+        problem = (
+            f"these are the columns of {_name_table(source.table_label)}, not of {_name_table(label)}. Upload a draft "
+            "with its own, or tick that it has the same"
+        )
+        raise RequestError("table", problem)
+    return label
+
+
+def _is_other_table(source: Source) -> bool:
+    return not source.is_about(read_field("table")) and not read_field("same_columns")
+
+
+def _name_table(label: str) -> str:
+    return repr(label) if label else "the default table"
+
+
+def _render_other_table(consortium: _Consortium) -> str | None:
+    """Return the form on the columns of the chosen table; None if no study has used that."""
+    label = read_field("table")
+    studies = [
+        each
+        for each in study_source.list_schemas(consortium.studies)
+        if each.study and (each.study.table or "") == label
+    ]
+    if not studies:
+        return None
+    source = study_source.from_study(study_source.choose_widest(studies))
+    form = form_choices.fill_defaults(source)
+    for key in ("kind", "purpose", "included", "privacy", "epsilon", "new_name"):
+        form.setlist(key, request.form.getlist(key) or [""])
+    return _render_form(
+        consortium,
+        source,
+        form,
+        f"The form now has the columns of {_name_table(label)}. Choose the rows and the analysis again.",
+    )
+
+
+def _read_other_settings() -> dict[str, Any]:
+    changes = proposals.read_other_settings(read_field("settings").splitlines())
+    if repeated := [path for path in changes if path in _SET_BY_FIELDS]:
+        raise RequestError("other_settings", f"{repeated[0]} has a field of its own in this form")
+    return changes
+
+
+def _keep_sizes(source: Source, members: Members, included: list[str]) -> dict[str, int]:
+    """Return the sizes that the earlier study declared for the same tables, where they exceed those on the cards."""
+    if source.earlier is None or source.table_label or read_field("table"):
+        return {}
+    sizes = {}
+    for member in members.members:
+        entry = source.earlier.entry(member.id)
+        if member.id in included and entry is not None and entry.examples > (member.examples or 0):
+            sizes[f"client.{member.id}.examples"] = entry.examples
+    return sizes

@@ -1,0 +1,142 @@
+"""What all pages share: whose console it is, rendering, and the checks of a form."""
+
+import re
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from threading import Lock
+from typing import Any
+
+from flask import abort, current_app, g, render_template, request, url_for
+from markupsafe import escape
+
+from fedbucket.protocol import keys
+from fedbucket.protocol.errors import ConsentRefused
+from fedbucket.protocol.settings import read_client
+from fedbucket.protocol.stores import Store
+from fedbucket.protocol.visible import visible
+from fedbucket.reports.runs.client_buckets import open_federation
+from fedbucket.reports.runs.lookup import parent_bucket
+from fedbucket.ui.console.reading import Memory
+
+UPLOAD_MEGABYTES = 20
+UPLOAD_LIMIT = UPLOAD_MEGABYTES * 10**6
+REQUEST_LIMIT = UPLOAD_LIMIT + 2**16  # with the form's other fields
+
+# The commands' messages name flags. These are the controls that stand for them.
+_CONTROLS = {
+    r"use --decline (\w+)": r"decline with the reason “\1”",
+    r"run `fedbucket withdraw`": "choose Withdraw on its page",
+    r", and pass it with --fingerprint": "",
+    r"`fedbucket approve --show` prints for them": "their own console or `fedbucket approve --show` shows them",
+    r"pass it as --client": "tick its box in the upload form",
+    r"review it with `fedbucket approve [^`]* --confirm-table`": "confirm it in the study's review",
+    r"run `fedbucket withdraw client.toml [^`]*`": "choose Withdraw on the study's page",
+    r"run `fedbucket approve --decline`": "decline it on its page",
+    r"add --allow-weaker": "accept the weaker protection",
+    r"it follows from --\w+": "it follows from the form",
+    r"add --set ": "add the setting ",
+}
+
+
+@dataclass(frozen=True)
+class Party:
+    """Whose console it is.
+
+    Attributes:
+        source: a member's client.toml, or the URL of the coordinator's parent bucket.
+        changing: held during a change, so that the second request of a double click finds the first one's result.
+        memory: what the previous overview has read, as far as it cannot change.
+    """
+
+    source: str
+    changing: Lock = field(default_factory=Lock)
+    memory: Memory = field(default_factory=Memory)
+
+    @property
+    def is_member(self) -> bool:
+        """Whether `source` is a client.toml."""
+        return "://" not in self.source
+
+    @property
+    def client_file(self) -> Path:
+        """The member's client.toml."""
+        return Path(self.source)
+
+    def open_study(self, name: str) -> Store:
+        """Return the bucket in which this party reads a study; `name` is its full name."""
+        if self.is_member:
+            return open_federation(read_client(self.client_file), name, self.source)
+        store, found = parent_bucket(self.source, name)
+        if found != name:
+            abort(404)
+        return store
+
+
+def current_party() -> Party:
+    """Return the party of the console that serves this request."""
+    party: Party = current_app.config["PARTY"]
+    return party
+
+
+def check_study_name() -> None:
+    """Refuse an address whose study is no valid name, before it becomes part of a key."""
+    name = (request.view_args or {}).get("name")
+    if name is not None:
+        require_study_name(name)
+
+
+def require_study_name(name: str) -> str:
+    """Return a name from a request; answers 404 if it cannot be a study's."""
+    if not re.fullmatch(keys.FEDERATION_OR_STUDY, name):
+        abort(404)
+    return name
+
+
+def render(template: str, /, **values: Any) -> str:
+    """Return a page, with others' text escaped and its invisible characters shown."""
+    return visible(render_template(template, **values))
+
+
+def render_document(template: str, /, **values: Any) -> str:
+    """Return a page that may have inline styles, as a report does, but no script and no form."""
+    page = render(template, **values)
+    g.is_document = True
+    return page
+
+
+def render_notice(title: str, *paragraphs: str, name: str | None = None) -> str:
+    """Return a page with a short message, and a link back to the study `name`."""
+    return render("notice.html", title=title, paragraphs=paragraphs, name=name)
+
+
+def show_document(html: str, name: str) -> str:
+    """Return a report or a sheet with a link back to its study. It may have inline styles, but no script."""
+    g.is_document = True
+    link = f'<a href="{escape(url_for("study.show", name=name))}" style="color:var(--federated)">Back to the study</a>'
+    unprinted = "@media print { nav { display: none; } }</style>"
+    return html.replace("</style>", unprinted, 1).replace("<main>", f"<main><nav><p>{link}</p></nav>", 1)
+
+
+def name_controls(message: str) -> str:
+    """Return a command's message with the console's controls in place of its flags."""
+    for flag, control in _CONTROLS.items():
+        message = re.sub(flag, control, message)
+    return message
+
+
+def read_field(name: str) -> str:
+    """Return a field of the posted form, without surrounding spaces; empty if it is missing."""
+    return request.form.get(name, "").replace("\r\n", "\n").strip()
+
+
+def require_shown(study: str, settings_sha256: str) -> None:
+    """Raise ConsentRefused unless the posted form was made for exactly these settings."""
+    if read_field("digest") != settings_sha256:
+        raise ConsentRefused(f"The settings of {study} are not those that were shown to you. Review it again.")
+
+
+def format_day(seconds: float) -> str:
+    """Return seconds since 1970 as a day in UTC, such as "5 Oct 2026"."""
+    day = datetime.fromtimestamp(seconds, UTC)
+    return f"{day.day} {day:%b %Y}"

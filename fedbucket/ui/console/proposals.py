@@ -1,0 +1,138 @@
+"""What the coordinator's forms share: their other settings, their errors, the preview, and publishing."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from flask import request
+
+from fedbucket.protocol.consortium.records import list_studies
+from fedbucket.protocol.errors import ConsentRefused, RequestError, SettingsError
+from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.protocol.stores import Store
+from fedbucket.studies.approve.review_summary import summarize_study
+from fedbucket.studies.approve.study_text import describe_study
+from fedbucket.studies.members.liveness_text import (
+    ask_to_propose,
+)
+from fedbucket.studies.monitor.overview import StudyDetails
+from fedbucket.studies.monitor.spending import TableSpending, sum_spending
+from fedbucket.studies.propose import proposing
+from fedbucket.studies.propose import start as starting
+from fedbucket.studies.propose.changes import Change, parse_value
+from fedbucket.studies.propose.preparation import PreparedStudy
+from fedbucket.ui.console.pages import current_party, read_field, render, render_notice, require_shown
+from fedbucket.ui.console.surveys import survey_bucket
+
+_LABELS = {
+    "by": "Compare groups by",
+    "column": "Column of predictions",
+    "described": "Describe",
+    "epsilon": "ε",
+    "event": "Outcome or event",
+    "event_rate": "Expected share with the outcome",
+    "grid": "Estimate at",
+    "group": "Compare groups by",
+    "include": "Include only rows where",
+    "included": "Members",
+    "is_private": "Privacy",
+    "kind": "Kind of study",
+    "references": "Outcome or event",
+    "score": "Published score",
+    "source": "Columns from",
+    "target": "Outcome",
+    "time": "Follow-up time",
+    "upload": "Invitation or draft",
+}
+
+
+def describe_mistake(error: Exception) -> str:
+    """Return an error of the proposal code in the form's words."""
+    if isinstance(error, RequestError):
+        others = [_label(field) for field in error.related if field != error.field]
+        return f"{_label(error.field)}: {error.problem}" + (f" (see {', '.join(others)})" if others else "")
+    return "\n".join(error.problems) if isinstance(error, SettingsError) else str(error)
+
+
+def read_other_settings(lines: Sequence[str]) -> dict[str, Any]:
+    """Return the values of lines such as round.deadline=2h, by path; raises RequestError."""
+    changes: dict[str, Any] = {}
+    for line in filter(str.strip, lines):
+        path, equals, value = line.partition("=")
+        if not equals:
+            raise RequestError("other_settings", f"expected SETTING=VALUE, such as round.deadline=2h, got {line!r}")
+        path, parsed = path.strip(), parse_value(value.strip())
+        if changes.get(path, parsed) != parsed:
+            raise RequestError("other_settings", f"{path} is given twice, as {changes[path]} and as {parsed}")
+        changes[path] = parsed
+    return changes
+
+
+def read_included() -> list[str]:
+    """Return the ticked members; raises RequestError if there is none."""
+    included = request.form.getlist("included")
+    if not included:
+        raise RequestError("included", "tick at least one")
+    return included
+
+
+def list_consortium_studies(consortium: str) -> list[StudyDetails]:
+    """Return a consortium's studies, as the overview reads them."""
+    studies = survey_bucket(current_party()).studies
+    return [each for each in studies if consortium_of(each.study.federation) == consortium]
+
+
+def render_preview(
+    store: Store,
+    prepared: PreparedStudy,
+    addresses: tuple[str, str],
+    fields: Sequence[tuple[str, str]],
+    changes: Sequence[Change] | None = None,
+) -> str:
+    """Return the study as its members will see it, with its forecasts; raises if it could not be published.
+
+    Args:
+        addresses: where to post the `fields` to publish the study, and to edit it.
+    """
+    settings = prepared.settings
+    consortium = consortium_of(settings.name) or ""
+    if settings.name in list_studies(store, consortium):
+        raise RequestError("name", f"{settings.name} exists already: choose another")
+    if problem := starting.describe_learned_columns(settings):
+        raise SettingsError(settings.name, [problem])
+    return render(
+        "proposal.html",
+        settings=settings,
+        summary=summarize_study(settings, prepared.notices),
+        sections=describe_study(settings, brief=False),
+        changes=changes,
+        notes=[*prepared.notes, starting.describe_absences(settings)],
+        precision=prepared.precision,
+        spending=_add_to_spending(settings, list_consortium_studies(consortium)),
+        is_weaker=any(notice.code == "weaker-protection" for notice in prepared.notices),
+        unable=ask_to_propose(list(prepared.unable)) if prepared.unable else None,
+        facts=proposing.list_facts_to_confirm(settings),
+        addresses=addresses,
+        fields=[(key, value.replace("\r\n", "\n")) for key, value in fields if key != "csrf"],
+    )
+
+
+def publish_shown(store: Store, prepared: PreparedStudy) -> str:
+    """Publish a study if it is the one that was shown, and all is confirmed. Publishing it again changes nothing."""
+    settings = prepared.settings
+    require_shown(settings.name, settings.sha256)
+    prepared.check_protection(allow_weaker=bool(read_field("allow_weaker")))
+    if prepared.unable and not read_field("allow_old_members"):
+        raise ConsentRefused(f"Nothing was published. {ask_to_propose(list(prepared.unable))}")
+    proposing.publish(store, settings, prepared.model)
+    next_step = f"It starts when its members have approved it: {', '.join(settings.roster)}."
+    return render_notice(f"{settings.name} is proposed", next_step, name=settings.name)
+
+
+def _add_to_spending(settings: FederationSettings, studies: Sequence[StudyDetails]) -> TableSpending | None:
+    label = settings.study.table if settings.study else None
+    return next((each for each in sum_spending(studies, settings) if each.table == label), None)
+
+
+def _label(field: str) -> str:
+    return _LABELS.get(field, field.replace("_", " ").capitalize())

@@ -1,0 +1,100 @@
+"""How an overview reads the buckets. Ended studies and the content of objects are remembered; they cannot change."""
+
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Self
+
+from fedbucket.client.consortium.member import Member
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.records import proposal_key
+from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import Agreement
+from fedbucket.protocol.stores import Store
+from fedbucket.studies.monitor.overview import Study, StudyDetails, read_details
+from fedbucket.ui.console.snapshot import Contents, Snapshot
+
+
+@dataclass
+class Memory:
+    """What the previous overview has read.
+
+    Attributes:
+        ended: by bucket, name and the version of the proposal, so that a bucket which was emptied starts afresh.
+    """
+
+    contents: Contents = field(default_factory=dict)
+    ended: dict[tuple[str, str, str], StudyDetails] = field(default_factory=dict)
+
+
+class Reading:
+    """One page's reading. When its block ends, the memory holds exactly what the page has used.
+
+    Example:
+        with Reading(memory) as reading:
+            details = reading.read_details(reading.view(store), "cardio.count", None)
+    """
+
+    def __init__(self, memory: Memory) -> None:
+        self._memory, self._used = memory, Memory()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._memory.contents, self._memory.ended = self._used.contents, self._used.ended
+
+    def view(self, store: Store, *groups: str) -> Snapshot:
+        """Return a snapshot of a bucket, in which these prefixes are listed as a whole."""
+        snapshot = Snapshot(store, self._memory.contents, self._used.contents)
+        snapshot.group(groups)
+        return snapshot
+
+    def view_member(self, member: Member) -> Member:
+        """Return the member with snapshots of its buckets."""
+        parents: dict[str, Snapshot] = {}
+
+        def open_parent(agreement: Agreement) -> Snapshot:
+            store = member.client.open_parent(agreement)
+            return parents.setdefault(store.url, self.view(store))
+
+        client = replace(
+            member.client,
+            state=self.view(member.state, ""),
+            open_parent=open_parent,
+            known_entries=None,
+        )
+        viewed = replace(member, client=client, approvals=self.view(member.approvals, ""))
+        _list_uploads(viewed)
+        return viewed
+
+    def read_details(self, store: Store, name: str, client: str | None) -> StudyDetails:
+        """Return what `overview.read_details` does, without a request if the study had ended before."""
+        try:
+            first = store.stat(proposal_key(name) if keys.consortium_of(name) else str(keys.Settings(name)))
+        except FedbucketError as error:
+            return StudyDetails(Study(name, "unreadable", result=str(error)))
+        identity = (store.url, name, first.version)
+        details = self._memory.ended.get(identity)
+        if details is None:
+            _group_objects(store, name)
+            details = read_details(store, name, client)
+        if details.status is not None and details.status.finished:
+            self._used.ended[identity] = details
+        return details
+
+
+def _list_uploads(member: Member) -> None:
+    """List a member's uploads before its private state, so that the ledger's listing has the charge of each."""
+    for membership in member.client.settings.consortium:
+        if not membership.relayed:
+            with suppress(FedbucketError, OSError):  # the list of studies reports it
+                member.open_parent(membership.name).list(keys.member_uploads(membership.name, member.id))
+
+
+def _group_objects(store: Store, name: str) -> None:
+    if not isinstance(store, Snapshot):
+        return
+    store.group([keys.public(name), keys.rounds(name)])
+    with suppress(FedbucketError):  # the study's entry reports it
+        store.group(keys.updates(name, client) for client in read_settings(store, name).roster)

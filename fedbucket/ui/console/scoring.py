@@ -1,0 +1,242 @@
+"""Scoring an uploaded table or one typed case. The rows exist only while their request is answered."""
+
+import csv
+import io
+import math
+import re
+from base64 import b64encode
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from flask import Blueprint, abort, request
+
+from fedbucket.client.data import client_source
+from fedbucket.files import private_scratch
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.prediction.input_check import InputCheck
+from fedbucket.learners.prediction.scoring import write_predictions
+from fedbucket.learners.prediction.site_format import complete_declaration, list_unapplied
+from fedbucket.learners.prediction.table_model import TableModel
+from fedbucket.learners.results.names import Names
+from fedbucket.protocol import keys
+from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.endings import DISCARDING, REASONS
+from fedbucket.protocol.errors import FedbucketError, NotFound, TaskError
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.public import FINAL, final_reason, open_model, read_settings
+from fedbucket.protocol.settings import Category, FederationSettings, read_client
+from fedbucket.protocol.settings.file_format import FileFormat
+from fedbucket.protocol.settings.tables.cohort import describe_criteria
+from fedbucket.protocol.stores import ANY_SIZE, Store
+from fedbucket.protocol.weights import layout
+from fedbucket.reports.runs.client_buckets import read_client_for
+from fedbucket.reports.runs.lookup import require_newest_model
+from fedbucket.reports.runs.table_models import find_table_model, read_file_model
+from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.rows.columns import parse_block
+from fedbucket.tables.rows.parsing import read_blocks_to_score
+from fedbucket.ui.console.case import CaseResult, describe_outcome, describe_trust, present_case
+from fedbucket.ui.console.pages import UPLOAD_LIMIT, UPLOAD_MEGABYTES, current_party, read_field, render
+from fedbucket.ui.console.personalization import locate_own_model
+from fedbucket.ui.console.study import explain_no_scoring
+from fedbucket.ui.console.uploads import open_scratch_file
+
+pages = Blueprint("scoring", __name__)
+
+_PREVIEW_ROWS = 10
+_OVERRIDE = "the box “Score it even if most of a column is out of range”"
+_OUTDATED = Notice("unfinished", "This model is not based on the study's final model.", remedy="Personalise that one.")
+_TYPED = FileFormat(encoding="utf-8", separator=",", decimal=".")
+
+
+@pages.get("/studies/<name>/score")
+def forms(name: str) -> str:
+    """Show the upload form, and a form with one field per input of the model."""
+    return _render_forms(name, _open_model(name))
+
+
+@pages.post("/studies/<name>/score/table")
+def score_table(name: str) -> str | tuple[str, int]:
+    """Score an uploaded table, as `fedbucket predict` does."""
+    model, upload = _open_model(name), request.files.get("table")
+    if upload is None or not upload.filename:
+        return _render_forms(name, model, "Choose a file."), 422
+    keep = [read_field("keep")] if read_field("keep") else []
+    suffixes = re.search(r"(\.[A-Za-z0-9]{1,8}){0,2}\Z", upload.filename[-20:])  # they tell its format
+    file_name = f"upload{suffixes[0] if suffixes else ''}"
+    with private_scratch(_find_scratch()) as scratch, open_scratch_file(scratch, file_name) as path:
+        upload.save(path)
+        if path.stat().st_size > UPLOAD_LIMIT:
+            abort(413)
+        try:
+            rows, notes = _open_upload(path, model)
+            predictions, check = _score(_at_horizon(model, scratch), rows, keep)
+            if not read_field("allow_out_of_range"):
+                check.refuse_mismatch(str(path), _OVERRIDE)
+        except (FedbucketError, ValueError) as error:
+            return _render_forms(name, model, str(error).replace(str(path), upload.filename)), 422
+    return _render_scores(name, model, predictions, check, notes)
+
+
+@pages.post("/studies/<name>/score/case")
+def score_case(name: str) -> str | tuple[str, int]:
+    """Score the typed case as a table of one row, and show its risk beside the form."""
+    model = _open_model(name)
+    case = _read_case(model)
+    if not any(case.values()):
+        return _render_forms(name, model, "Every field of the case is empty: fill in at least one."), 422
+    with private_scratch(_find_scratch()) as scratch, open_scratch_file(scratch, "case.csv") as path:
+        with path.open("w", encoding="utf-8", newline="") as file:
+            csv.writer(file, quoting=csv.QUOTE_ALL).writerows([case.keys(), case.values()])
+        try:
+            return _render_case(name, _at_horizon(model, scratch), case, Source.of(path, _TYPED))
+        except (FedbucketError, ValueError) as error:
+            return _render_forms(name, model, str(error).replace(str(path), "The case")), 422
+
+
+def _open_model(name: str) -> TableModel:
+    party = current_party()
+    store = party.open_study(name)
+    settings = read_settings(store, name)
+    if reason := explain_no_scoring(settings):
+        raise TaskError(reason)
+    model = _open_own_model(name, store) if _wants_own_model() else find_table_model(party.source, name)
+    model.require_fitted(name)
+    model = model.at_site(read_client(party.client_file).id)
+    early = _describe_early_end(store, settings)
+    return replace(model, notices=(Notice("unfinished", early), *model.notices)) if early else model
+
+
+def _wants_own_model() -> bool:
+    return request.values.get("model") == "own"
+
+
+def _open_own_model(name: str, store: Store) -> TableModel:
+    """Return the member's personalised model, with a warning if the study has a newer model than it is based on."""
+    file = locate_own_model(name)
+    if not file.is_file():
+        raise NotFound(f"There is no personalised model of {name} yet. Choose Personalise on the study's page.")
+    model = read_file_model(file)
+    newest = store.read(str(keys.Model(name, require_newest_model(store, name))), limit=ANY_SIZE)
+    is_current = layout.layout_of(file.read_bytes()).metadata.get("global_sha256") == sha256(newest)
+    if is_current and FINAL in layout.layout_of(newest).metadata:
+        return model
+    return replace(model, notices=(_OUTDATED, *model.notices))
+
+
+def _describe_early_end(store: Store, settings: FederationSettings) -> str | None:
+    """Return what the model lacks if the study was cut short; None if it runs, or ended as agreed."""
+    newest = require_newest_model(store, settings.name)
+    reason = final_reason(open_model(store, settings.name, newest))
+    if reason is None or reason not in (*DISCARDING, "void"):
+        return None
+    done, plan = newest - (reason in DISCARDING), kind_of(settings).plan
+    lacks = ["is unfinished"] if not plan or not all(planned.held_out for planned in plan[done:]) else []
+    if plan and not any(planned.held_out for planned in plan[:done]):
+        lacks.append("was never evaluated")
+    return f"The study ended early: {REASONS[reason]}. Its model {' and '.join(lacks) or 'may be unfinished'}."
+
+
+def _open_upload(path: Path, model: TableModel) -> tuple[Source, list[str]]:
+    party = current_party()
+    is_declared = bool(read_field("own_format"))
+    rows = Source.of(path, read_client_for(party.client_file, model.federation).file if is_declared else None)
+    notes = list_unapplied(party.source, party.client_file if is_declared else None, model.table)
+    rows, detected = complete_declaration(rows, model.table)
+    return rows, [*notes, *filter(None, [detected])]
+
+
+def _read_case(model: TableModel) -> dict[str, str]:
+    """Return the typed cells by column. Fields and levels go by position, because a page escapes their names."""
+    case = {}
+    for index, (name, column) in enumerate(model.table.features.items()):
+        case[name] = read_field(f"input{index}")
+        if isinstance(column, Category) and case[name]:
+            levels = {str(position): level for position, level in enumerate(column.levels)}
+            case[name] = levels[case[name]] if case[name] in levels else abort(400, f"Choose a value of {name}.")
+    return case
+
+
+def _at_horizon(model: TableModel, scratch: Path) -> TableModel:
+    horizon = read_field("horizon")
+    if not horizon:
+        return model
+    path = current_party().client_file
+    client = read_client_for(path, model.federation)
+    own = client_source(path.resolve().parent, client, scratch / "own") if model.needs_own_rows else None
+    return model.at_horizon(float(horizon), own)
+
+
+def _score(model: TableModel, rows: Source, keep: list[str]) -> tuple[str, InputCheck]:
+    predictions = io.StringIO(newline="")
+    check = write_predictions(model, rows, keep, predictions)
+    return predictions.getvalue(), check
+
+
+def _render_case(name: str, model: TableModel, case: dict[str, str], source: Source) -> str:
+    predictions, check = _score(model, source, [])
+    ((block, _),) = read_blocks_to_score(source, model.table, [])
+    row = parse_block(model.table.features, block)
+    outputs = model.order_outputs(model.predictor.outputs(row))[0].tolist()
+    result = present_case(model, _read_names(name), case, outputs, model.explain_row(row))
+    encoded = b64encode(predictions.encode()).decode()
+    return _render_forms(name, model, result=result, warnings=check.list_notes(), encoded=encoded)
+
+
+def _read_names(name: str) -> Names:
+    return Names(read_settings(current_party().open_study(name), name))
+
+
+def _find_known_ranges(model: TableModel) -> dict[str, tuple[float, float]]:
+    """Return the ranges to show beside the inputs. A regression learns none: its limits only detect a wrong unit."""
+    ranges = {name: ends for name, ends in model.ranges.items() if all(map(math.isfinite, ends))}
+    if not model.table.is_regression:
+        return ranges
+    return {name: ends for name, ends in ranges.items() if getattr(model.table.columns[name], "range", None)}
+
+
+def _render_forms(
+    name: str, model: TableModel, error: str | None = None, result: CaseResult | None = None, **values: Any
+) -> str:
+    names = _read_names(name)
+    return render(
+        "score.html",
+        name=name,
+        model=model,
+        has_own_format=read_client_for(current_party().client_file, name).file not in (None, FileFormat()),
+        ranges=_find_known_ranges(model),
+        limit=UPLOAD_LIMIT,
+        megabytes=UPLOAD_MEGABYTES,
+        error=error,
+        is_own=_wants_own_model(),
+        has_own_model=locate_own_model(name).is_file(),
+        names=names,
+        outcome=describe_outcome(model, names),
+        criteria=describe_criteria(model.table.include),
+        result=result,
+        trust=describe_trust(model, names, result),
+        **values,
+    )
+
+
+def _render_scores(name: str, model: TableModel, predictions: str, check: InputCheck, notes: list[str]) -> str:
+    head, *rows = islice(csv.reader(io.StringIO(predictions, newline="")), _PREVIEW_ROWS + 1)
+    figures = len(model.classes) or 1  # the last columns
+    return render(
+        "scores.html",
+        name=name,
+        model=model,
+        is_own=_wants_own_model(),
+        head=head,
+        rows=[[*row[:-figures], *(cell and f"{float(cell):.6g}" for cell in row[-figures:])] for row in rows],
+        count=check.rows,
+        warnings=[*notes, *model.warnings, *check.list_notes()],
+        encoded=b64encode(predictions.encode()).decode(),
+    )
+
+
+def _find_scratch() -> str | None:
+    party = current_party()
+    return read_client(party.client_file).scratch if party.is_member else None

@@ -1,0 +1,186 @@
+"""A study's pages for both parties: its progress, its report and its downloads."""
+
+import io
+from typing import Any
+from zipfile import ZIP_DEFLATED, ZipFile
+
+from flask import Blueprint, Response, send_file
+
+from fedbucket.files import private_scratch
+from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.results.comparison import metric_order
+from fedbucket.protocol.errors import NotFound, StoreError, UpgradeNeeded
+from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import FederationSettings
+from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.content.decisions import describe_standing
+from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.content.study_notices import list_study_notices
+from fedbucket.reports.render.page import describe_page
+from fedbucket.reports.render.serving import render_recorded
+from fedbucket.reports.runs import export
+from fedbucket.reports.runs.lookup import model_file
+from fedbucket.reports.runs.watch import View, Watch, choose_poll_interval
+from fedbucket.studies.approve.review_notices import warn_of_custom_code
+from fedbucket.studies.approve.review_summary import name_kind
+from fedbucket.studies.approve.study_text import describe_study
+from fedbucket.studies.members.member_access import is_waiting, open_member, read_own_decision, study_store
+from fedbucket.studies.monitor.overview import StudyDetails, describe_rejections, read_details, read_own_part
+from fedbucket.studies.monitor.status_text import list_notes, name_state
+from fedbucket.studies.propose.start import count_initial_weights
+from fedbucket.ui.console.client_health import ClientState, describe_client
+from fedbucket.ui.console.pages import current_party, render, render_document, show_document
+from fedbucket.wording import duration, label, metric
+
+pages = Blueprint("study", __name__)
+
+
+def explain_no_scoring(settings: FederationSettings) -> str | None:
+    """Return why the console cannot score with a study's result; None if it can."""
+    table = settings.table
+    if not kind_of(settings).has_model or (table is not None and table.has_only_curves):
+        return "This study has results, but no model to score with."
+    if settings.is_external:
+        return "This model needs your own code: download its weights, and open them with the safetensors library."
+    if table is None or (settings.study is not None and settings.study.task_sha256):
+        return "This model needs its task's code: download it, and open it with fedbucket.load(FILE, TASK)."
+    if table.encoder is not None:
+        return "Scoring images or text needs the command `fedbucket predict`."
+    return None
+
+
+@pages.get("/studies/<name>")
+def show(name: str) -> str | tuple[str, int]:
+    """Show the report of a study that has results, and otherwise where it stands."""
+    return _show(name, prefers_report=True)
+
+
+@pages.get("/studies/<name>/details")
+def show_details(name: str) -> str | tuple[str, int]:
+    """Show a study's decisions, terms and files. The page refreshes itself until the study has ended."""
+    return _show(name, prefers_report=False)
+
+
+def read_recorded(name: str) -> Recorded:
+    """Return a study's records, from the bucket in which this party reads it."""
+    return Recorded(*read_bucket(current_party().open_study(name), name), {})
+
+
+def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
+    party = current_party()
+    is_own = party.is_member and consortium_of(name)
+    decision = read_own_decision(open_member(party.client_file), name) if is_own else None
+    try:
+        progress = _read_progress(name)
+        if prefers_report and progress["has_results"]:
+            page = describe_page(read_recorded(name))
+            return render_document(
+                "result.html",
+                name=name,
+                no_scoring=progress["no_scoring"],
+                can_personalize=progress["can_personalize"],
+                **page,
+            )
+        return render("study.html", name=name, decision=decision, **progress)
+    except UpgradeNeeded as error:
+        if not is_own:
+            raise
+        return render_newer_study(name, error)
+    except NotFound:
+        raise
+    except (StoreError, OSError) as error:  # a member can still withdraw
+        return render("unreachable.html", name=name, decision=decision, error=str(error)), 503
+
+
+def render_newer_study(name: str, error: UpgradeNeeded) -> str:
+    """Return a member's page of a study that needs a later version. It can still be declined, or left."""
+    member = open_member(current_party().client_file)
+    decision = read_own_decision(member, name)
+    is_open = decision == "undecided" and error.concerns(member.id) and is_waiting(study_store(member, name), name)
+    return render(
+        "newer.html", name=name, reason=str(error), digest=error.settings_sha256, decision=decision, is_open=is_open
+    )
+
+
+def _read_progress(name: str) -> dict[str, Any]:
+    party = current_party()
+    store = party.open_study(name)
+    settings, view = read_settings(store, name), Watch(store, name, None).poll()
+    status, details = view.status, read_details(store, name, None)
+    rejected = read_own_part(party.client_file, store, name).rejected if party.is_member else {}
+    notices = [
+        *list_study_notices(settings, weights=count_initial_weights(store, settings)),
+        *warn_of_custom_code(settings),
+    ]
+    return {
+        "settings": settings,
+        "status": status,
+        "entry": details.study,
+        "client_state": _describe_own_client(details) if party.is_member and not status.finished else None,
+        "notes": [*list_notes(status), *describe_rejections(rejected), *_describe_progress(view)],
+        "standings": {standing.client: describe_standing(standing) for standing in status.decisions},
+        "answers": {answer.client: answer for answer in status.answers},
+        "name_state": name_state,
+        "sections": {"Warnings": notices, **describe_study(settings, brief=True)} if settings.study else {},
+        "has_results": bool(status.finished and status.round),
+        "kind": name_kind(settings),
+        "has_model": kind_of(settings).has_model,
+        "no_scoring": explain_no_scoring(settings),
+        "can_personalize": kind_of(settings).can_personalize,
+        "pause": None if status.finished else 2 * choose_poll_interval(store),
+    }
+
+
+def _describe_own_client(details: StudyDetails) -> ClientState:
+    party = current_party()
+    member = open_member(party.client_file) if consortium_of(details.study.federation) else None
+    return describe_client(party, member, [details])
+
+
+def _describe_progress(view: View) -> list[str]:
+    if view.status.finished or view.status.waiting:
+        return []
+    newest = {name: value for metrics in view.metrics.values() for name, value in metrics.items()}
+    lines = [f"Latest {label(name)}: {metric(name, newest[name])}." for name in metric_order(set(newest))]
+    if view.status.last_void:
+        lines.append(f"The last round was void: {view.status.last_void}")
+    if view.privacy:
+        lines.append(f"A client that answered every round has spent {view.privacy}.")
+    if view.left is not None:
+        lines.append(f"About {duration(view.left)} left at the current pace.")
+    return lines
+
+
+@pages.get("/studies/<name>/report")
+def report(name: str) -> str:
+    """Show the page of `fedbucket report`."""
+    return show_document(render_recorded(read_recorded(name)), name)
+
+
+@pages.get("/studies/<name>/report.html")
+def download_report(name: str) -> Response:
+    """Send the report as one file."""
+    return _attach(render_recorded(read_recorded(name)).encode(), f"{name}-report.html")
+
+
+@pages.get("/studies/<name>/model.safetensors")
+def download_model(name: str) -> Response:
+    """Send the newest global model."""
+    return _attach(model_file(current_party().source, name), f"{name}.safetensors")
+
+
+@pages.get("/studies/<name>/results.zip")
+def download_results(name: str) -> Response:
+    """Send the CSV and JSON files of `fedbucket export`."""
+    found, content = read_recorded(name), io.BytesIO()
+    with private_scratch() as folder, ZipFile(content, "w", ZIP_DEFLATED) as archive:
+        export.to_csv(found, folder)
+        export.to_json(found, folder)
+        for path in sorted(folder.iterdir()):
+            archive.write(path, path.name)
+    return _attach(content.getvalue(), f"{name}-results.zip")
+
+
+def _attach(content: bytes, file_name: str) -> Response:
+    return send_file(io.BytesIO(content), "application/octet-stream", as_attachment=True, download_name=file_name)

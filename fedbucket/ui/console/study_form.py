@@ -1,0 +1,358 @@
+"""The form of a new study, read as the same `StudyRequest` that `fedbucket start` makes from its options.
+
+Columns and levels go by position, because a page escapes their names. Every mistake is a `RequestError`.
+"""
+
+import math
+import tomllib
+from collections.abc import Callable, Mapping
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any
+
+from werkzeug.datastructures import MultiDict
+
+from fedbucket.learners.kinds import request_named
+from fedbucket.learners.proposals.defaults import ADDITIONS, MECHANISM, TARGET_SETTINGS, choose_unit, propose_privacy
+from fedbucket.learners.proposals.options import FindModel
+from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
+from fedbucket.learners.proposals.request import ModelRequest, Scope
+from fedbucket.learners.proposals.schema import build_table, find_column
+from fedbucket.protocol.errors import RequestError, SettingsError
+from fedbucket.protocol.settings import Category, Table, validate
+from fedbucket.protocol.settings.tables.models import MODELS
+from fedbucket.protocol.settings.tables.regression import AUTO
+from fedbucket.protocol.settings.tables.validation import Score
+from fedbucket.tables.rows.inclusion import parse_criteria
+from fedbucket.ui.console.form_choices import (
+    AS_DRAFTED,
+    COLUMN,
+    SCORE,
+    find_drafted_kind,
+    list_events,
+    list_kinds,
+    split_criterion,
+    suggest_epsilon,
+)
+from fedbucket.ui.console.study_source import Source
+
+_WITHOUT_FIELD = ("ridge", "robust", "ties")  # of a regression
+
+
+@dataclass(frozen=True)
+class StudyForm:
+    """A posted form.
+
+    Attributes:
+        validated: the columns and criteria of the model that a validation names; None for any other study.
+    """
+
+    fields: MultiDict[str, str]
+    source: Source
+    validated: Table | None = None
+
+    @property
+    def kind(self) -> str:
+        """A key of `list_kinds`."""
+        if self._read("kind") not in list_kinds(self.source):
+            raise RequestError("kind", "choose one")
+        return self._read("kind")
+
+    @property
+    def model(self) -> str:
+        """The usual `table.model` of its kind."""
+        return list_kinds(self.source)[self.kind].model
+
+    @property
+    def is_drafted_kind(self) -> bool:
+        """Whether it asks for the kind of an uploaded draft, whose further settings then stay."""
+        return self.kind == find_drafted_kind(self.source)
+
+    @property
+    def is_per_site(self) -> bool:
+        """Whether each site's own figures are asked for."""
+        if self.kind == AS_DRAFTED:
+            return self.source.schema.per_site
+        return self.kind != "prediction" and bool(self._read("per_site"))
+
+    @property
+    def event_rate(self) -> float | None:
+        """The expected share of rows with the outcome, which only the forecast reads."""
+        percent = self._read_number("event_rate")
+        if percent is not None and percent >= 100:
+            raise RequestError("event_rate", "expected a percentage below 100")
+        return None if percent is None else percent / 100
+
+    def read_privacy(self) -> dict[str, Any]:
+        """Return the `[privacy]` section: that of the source if it suits sums, with the chosen ε."""
+        if self._read("privacy") == "none":
+            return {"mechanism": "none"}
+        epsilon: float | None = suggest_epsilon(self.source, self.kind)
+        if self._read("privacy") == "other":
+            epsilon = self._read_number("epsilon")
+        if epsilon is None:
+            raise RequestError("epsilon", "is missing")
+        privacy = self.source.draft.get("privacy") or {}
+        suits_sums = privacy.get("mechanism") == MECHANISM and privacy.get("unit") != "client"
+        if not suits_sums and not (self.kind == AS_DRAFTED and "epsilon" in privacy):
+            return propose_privacy(epsilon, choose_unit(bool(self.source.schema.person), self.model))
+        return privacy | {"epsilon": epsilon}
+
+    def read_scope(self) -> Scope:
+        """Return the outcome and the criteria. A validated model keeps its own criteria on the other columns."""
+        criteria = self._read_criteria()
+        for name, criterion in (self.validated.include if self.validated else {}).items():
+            criteria.setdefault(name, split_criterion(criterion))
+        include = [f"{name} {sign} {value}" for name, conditions in criteria.items() for sign, value in conditions]
+        target = self._read_outcome() if self.kind in {"odds", "prediction"} else None
+        return Scope(target, include=include, is_private=self._read("privacy") != "none")
+
+    def read_analysis(self, find_model: FindModel) -> ModelRequest | None:
+        """Return the request of the chosen kind; None for the draft's own analysis."""
+        if self.kind == AS_DRAFTED:
+            return None
+        model = self.model
+        if self.kind == "prediction":
+            model = self._read("method") or model
+        readers: dict[str, Callable[[], dict[str, Any]]] = {
+            "count": lambda: {"only_counts": True, "per_site": self.is_per_site},
+            "baseline": lambda: {"by": self._read_column("by"), "per_site": self.is_per_site},
+            "odds": self._read_odds,
+            "survival": self._read_survival,
+            "prediction": self._read_additions,
+            "validation": self._read_validation,
+        }
+        return request_named(model).from_options(model, readers[self.kind](), find_model)
+
+    def list_kept_settings(self) -> dict[str, Any]:
+        """Return the settings of an uploaded draft for which the form has no field, by path."""
+        schema, draft = self.source.schema, self.source.draft
+        is_other_method = self.kind == "prediction" and self._read("method") not in ("", schema.model)
+        if not self.is_drafted_kind or self.kind == AS_DRAFTED or is_other_method:
+            return {}
+        section = draft["table"].get(schema.model, {})
+        names = [name for name in section if not schema.is_regression or name in _WITHOUT_FIELD]
+        kept = {f"table.{schema.model}.{name}": section[name] for name in names}
+        if schema.survival is not None and tuple(self._read_grid()) == schema.survival.grid:
+            kept["table.survival.fine_grid"] = schema.survival.fine_grid
+        was_exact = draft.get("privacy", {}).get("mechanism") == "none"
+        has_only_curves = self.kind == "survival" and not self._read_inputs()
+        if was_exact == (self._read("privacy") == "none") and has_only_curves == schema.has_only_curves:
+            kept["rounds"] = draft.get("rounds")
+            is_settled = schema.is_regression and was_exact and self._read("site_effects") != AUTO
+            if is_settled and not self.is_per_site and section.get("version", 2) == 2:
+                kept[f"table.{schema.model}.version"] = 2
+        return kept
+
+    def narrow_draft(self) -> dict[str, Any]:
+        """Return the source's draft with only the chosen columns, and without another kind's own settings."""
+        schema, draft = self.source.schema, deepcopy(self.source.draft)
+        table = draft["table"]
+        self._apply_words(table)
+        if self.kind == AS_DRAFTED:
+            criteria = parse_criteria(schema, self.read_scope().include or ())
+            table["include"] = {name: criterion.model_dump(mode="json") for name, criterion in criteria.items()}
+            return draft
+        for name in ("include", "baseline", "per_site", *ADDITIONS, *schema.sections):
+            table.pop(name, None)
+        if self.is_drafted_kind and self.kind == "baseline" and schema.baseline is not None:
+            table["baseline"] = {}  # it asks for means, also without groups
+        if schema.sections:
+            table["model"] = DEFAULT_MODEL
+        if self.validated is not None:
+            own = self.validated.model_dump(mode="json")["columns"]
+            table["columns"] = {name: own[name] for name in self.validated.include} | table["columns"]
+        kept = self._list_kept_columns() or list(table["columns"])
+        if self.kind in {"odds", "survival", "prediction"} or table["target"] not in kept:
+            _move_target(table, self._read_outcome() if self.kind != "baseline" else self._find_target(kept))
+        if MODELS[self.model].is_descriptive and not self.is_drafted_kind:
+            table["outcome_required"] = False  # the form names no outcome, so no row is left out for lack of one
+        dropped = [name for name in table["columns"] if name not in kept]
+        table["columns"] = {name: column for name, column in table["columns"].items() if name in kept}
+        table["ignore"] = [name for name in (*table.get("ignore", ()), *dropped) if name not in kept]
+        table["learned"] = [name for name in table.get("learned", ()) if name in kept]
+        if table.get("exposure_column") in dropped:
+            del table["exposure_column"]
+        return draft
+
+    def _apply_words(self, table: dict[str, Any]) -> None:
+        """Give a `[table]` the form's noun, labels, units and reference levels. An emptied field removes one."""
+        if "noun" in self.fields:
+            table["noun"] = self._read("noun") or None
+        for place, name in enumerate(self.source.schema.columns):
+            column = table["columns"][name]
+            for setting in ("label", "unit"):
+                if f"{setting}-{place}" in self.fields:
+                    column[setting] = self._read(f"{setting}-{place}") or None
+            if f"reference-{place}" in self.fields:
+                levels = {str(index): level for index, level in enumerate(column.get("levels", ()))}
+                column["reference"] = levels.get(self._read(f"reference-{place}"))
+        build_table(table, {"label": "labels", "unit": "units", "reference": "reference_levels"})
+
+    def _list_kept_columns(self) -> list[str] | None:
+        """Return the columns that stay, for the kinds that use every column; None for the others."""
+        restricted = list(self._read_criteria())
+        if self.kind == "baseline":
+            kept = [*self._read_columns("described"), *restricted, *filter(None, [self._read_column("by")])]
+            if len(set(kept)) < 2:
+                raise RequestError("described", "tick at least two columns")
+            return kept
+        if self.kind != "prediction":
+            return None
+        outcome, inputs = self._read_outcome(), self._read_inputs()
+        if unticked := [name for name in restricted if name not in (outcome, *inputs)]:
+            raise RequestError("inputs", f"tick {unticked[0]!r} too: a prediction reads every column with a criterion")
+        return [outcome, *inputs]
+
+    def _find_target(self, kept: list[str]) -> str:
+        """Return a column that can stand in as the target of a baseline table, which needs none."""
+        columns = self.source.schema.columns
+        fitting = (name for name in kept if columns[name].kind == "numeric" or _count_levels(columns[name]) > 1)
+        if (target := next(fitting, None)) is None:
+            raise RequestError("described", "tick a number or a category too")
+        return target
+
+    def _read_additions(self) -> dict[str, Any]:
+        """Return what is turned off, and the interactions on which an uploaded draft insists."""
+        insists = self.is_drafted_kind and self.source.schema.pairs is True and self._read("method") in ("", self.model)
+        return {"pairs": insists or None} | {name: False for name in ADDITIONS if self._read(f"no_{name}")}
+
+    def _read_odds(self) -> dict[str, Any]:
+        name, level = self._read_event()
+        column = self.source.schema.columns[name]
+        assert isinstance(column, Category), "only a category has events"
+        first, second = column.levels
+        place = list(self.source.schema.columns).index(name)
+        is_default = level == second and column.reference is None and not self._read(f"reference-{place}")
+        references = [] if is_default else [f"{name}={first if level == second else second}"]
+        return self._read_terms() | {"family": "binomial", "references": references}
+
+    def _read_survival(self) -> dict[str, Any]:
+        time = self._read_column("time")
+        if time is None:
+            raise RequestError("time", "choose the column with the follow-up time")
+        event, group = "=".join(self._read_event()), self._read_column("by")
+        times = {"time": time, "grid": self._read_grid(), "horizon": self._read_number("horizon")}
+        return self._read_terms() | times | {"event": event, "group": group}
+
+    def _read_terms(self) -> dict[str, Any]:
+        terms = self._read_inputs()
+        main = self._read_column("main")
+        if main is not None and not {main, f"log({main})"} & set(terms):
+            raise RequestError("main_input", f"tick {main!r} among the inputs too", related=["inputs"])
+        pairs = zip(self.fields.getlist("first"), self.fields.getlist("second"), strict=False)
+        interactions = [":".join(self._name_term(place, terms) for place in pair) for pair in pairs if any(pair)]
+        return {
+            "inputs": terms or [""],
+            "main_input": main,
+            "interactions": interactions,
+            "chooses_references": not self.source.schema.is_regression,
+            "site_effects": None if self._read("site_effects") == AUTO else bool(self._read("site_effects")),
+            "per_site": self.is_per_site,
+        }
+
+    def _name_term(self, place: str, terms: list[str]) -> str:
+        """Return the input that a column gives: itself, or else its logarithm."""
+        name = self._name_column("interactions", place)
+        if not {name, f"log({name})"} & set(terms):
+            raise RequestError("interactions", f"tick {name!r} among the inputs too", related=["inputs"])
+        return name if name in terms else f"log({name})"
+
+    def _read_inputs(self) -> list[str]:
+        outcomes = {self._read_outcome(), self._read_column("time") if self.kind == "survival" else None}
+        inputs = [name for name in self._read_columns("inputs") if name not in outcomes]
+        if not inputs and self.kind != "survival":
+            raise RequestError("inputs", "tick at least one besides the outcome")
+        logged = self._read_columns("logged") if self.kind != "prediction" else []
+        return [f"log({name})" if name in logged else name for name in inputs]
+
+    def _read_validation(self) -> dict[str, Any]:
+        validated, horizon = self._read("validated"), self._read_number("horizon")
+        values: dict[str, Any] = {"by": self._read_column("by"), "per_site": self.is_per_site, "horizon": horizon}
+        if validated not in (SCORE, COLUMN):
+            return values | {"study": validated}
+        values |= {"event": "=".join(self._read_event()), "time": self._read_column("time") if horizon else None}
+        if validated == SCORE:
+            return values | {"score": _parse_score(self._read("score"), self.source.schema)}
+        if self._read_column("predictions") is None:
+            raise RequestError("column", "choose the column with the predictions")
+        return values | {"column": self._read_column("predictions")}
+
+    def _read_outcome(self) -> str:
+        target = self._read_column("target") if self.kind == "prediction" else self._read_event()[0]
+        if target is None:
+            raise RequestError("target", "choose one")
+        return target
+
+    def _read_event(self) -> tuple[str, str]:
+        events = list_events(self.source.schema)
+        if self._read("event") not in events:
+            raise RequestError("event", "choose a category with two levels")
+        return events[self._read("event")]
+
+    def _read_criteria(self) -> dict[str, list[tuple[str, str]]]:
+        criteria: dict[str, list[tuple[str, str]]] = {}
+        for place, sign, value in zip(*map(self.fields.getlist, ("column", "condition", "value")), strict=False):
+            if bool(place) != bool(value.strip()):
+                raise RequestError("include", "give each criterion a column and a value, or leave both empty")
+            if place:
+                criteria.setdefault(self._name_column("include", place), []).append((sign, value.strip()))
+        return criteria
+
+    def _read_grid(self) -> list[float]:
+        try:
+            return [float(time) for time in self._read("grid").replace(",", " ").split()]
+        except ValueError:
+            raise RequestError("grid", f"expected times such as 12, 24, 36, got {self._read('grid')!r}") from None
+
+    def _read_number(self, field: str) -> float | None:
+        if not self._read(field):
+            return None
+        try:
+            number = float(self._read(field))
+        except ValueError:
+            number = math.nan
+        if not 0 < number < math.inf:
+            raise RequestError(field, f"expected a number above 0, got {self._read(field)!r}")
+        return number
+
+    def _read_column(self, field: str) -> str | None:
+        return self._name_column(field, self._read(field)) if self._read(field) else None
+
+    def _read_columns(self, field: str) -> list[str]:
+        return [self._name_column(field, place) for place in self.fields.getlist(field)]
+
+    def _name_column(self, field: str, place: str) -> str:
+        names = {str(number): name for number, name in enumerate(self.source.schema.columns)}
+        if place not in names:
+            raise RequestError(field, "choose one of the columns")
+        return names[place]
+
+    def _read(self, field: str) -> str:
+        return self.fields.get(field, "").strip()
+
+
+def _count_levels(column: object) -> int:
+    return len(getattr(column, "levels", ()))
+
+
+def _move_target(table: dict[str, Any], target: str) -> None:
+    """Make another column the target, so that the earlier one is kept or dropped like any other."""
+    columns: Mapping[str, Any] = table["columns"]
+    if target != table["target"]:
+        for name in ("event_first", *TARGET_SETTINGS):
+            table.pop(name, None)
+    table["target"] = target
+    table["task"] = "classification" if columns[target]["kind"] == "category" else "regression"
+
+
+def _parse_score(text: str, schema: Table) -> Score:
+    try:
+        score = validate(Score, tomllib.loads(text), "the score")
+    except tomllib.TOMLDecodeError as error:
+        raise RequestError("score", f"expected TOML: {error}") from error
+    except SettingsError as error:
+        raise RequestError("score", "; ".join(error.problems)) from error
+    for name in score.kinds:
+        find_column(schema, "score", name)
+    return score

@@ -1,0 +1,148 @@
+"""The rows of an overview's list of studies."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from flask import request
+
+from fedbucket.aggregator.inspection import Status
+from fedbucket.learners.results.study import Answer
+from fedbucket.reports.content.decisions import list_exceptions
+from fedbucket.reports.render.text import mark_notices
+from fedbucket.studies.approve.review_summary import Line, name_kind, shorten
+from fedbucket.studies.monitor.overview import StudyDetails
+from fedbucket.wording import count, full_stop, sentence, some
+
+HELD_UP_AFTER = 600  # seconds for which a round has waited: a function's timer has fired by then
+_TITLE_WORDS = 24
+
+
+@dataclass(frozen=True)
+class Row:
+    """One study, as a list shows it.
+
+    Attributes:
+        title: its purpose, or else its name.
+        answer: of a finished study; otherwise where it stands.
+        deadline: until when this member can decide; None unless it is asked to.
+    """
+
+    details: StudyDetails
+    title: str
+    kind: str
+    table: str | None
+    state: Line
+    answer: Answer
+    notes: tuple[str, ...]
+    deadline: float | None
+
+    @property
+    def has_warning(self) -> bool:
+        """Whether the first note counts its warnings."""
+        findings = self.details.findings
+        return bool(self.details.study.terms_warning or (findings and findings.warnings))
+
+    @property
+    def name(self) -> str:
+        """The study's full name."""
+        return self.details.study.federation
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether it has no differential privacy."""
+        return self.details.settings is not None and self.details.settings.guarantee is None
+
+    @property
+    def needs_decision(self) -> bool:
+        """Whether it waits for this member's decision."""
+        return _needs_decision(self.details)
+
+
+ORDERS: dict[str, Callable[[Row], Any]] = {
+    "purpose": lambda row: row.title.casefold(),
+    "kind": lambda row: row.kind,
+    "date": lambda row: -(row.details.proposed_at or 0.0),
+    "state": lambda row: (row.state.tone == "plain", row.state.key),
+}
+
+
+def read_order() -> str:
+    """Return the order that the request asks for."""
+    order = request.args.get("sort", "")
+    return order if order in ORDERS else "date"
+
+
+def list_rows(studies: Iterable[StudyDetails], order: str = "date") -> list[Row]:
+    """Return the rows in one of the `ORDERS`, and otherwise the newest first."""
+    rows = sorted(map(_build_row, studies), key=ORDERS["date"])
+    return sorted(rows, key=ORDERS[order])
+
+
+def is_held_up(status: Status | None) -> bool:
+    """Return whether a round has long been waiting for some clients."""
+    if status is None or status.waiting or status.blocking is None:
+        return False
+    return status.blocking.since >= HELD_UP_AFTER
+
+
+def _build_row(details: StudyDetails) -> Row:
+    study, settings = details.study, details.settings
+    terms = settings.study if settings else None
+    deadline = None
+    if terms is not None and details.proposed_at is not None and _needs_decision(details):
+        deadline = details.proposed_at + terms.wait
+    return Row(
+        details,
+        title=shorten(terms.purpose, _TITLE_WORDS) if terms else study.federation,
+        kind=name_kind(settings) if settings else "",
+        table=study.table,
+        state=_describe_state(details),
+        answer=_find_answer(details),
+        notes=tuple(full_stop(sentence(note)) for note in _list_notes(details) if note),
+        deadline=deadline,
+    )
+
+
+def _needs_decision(details: StudyDetails) -> bool:
+    return (details.study.state, details.study.decision) == ("waiting", "undecided")
+
+
+def _describe_state(details: StudyDetails) -> Line:
+    state = details.study.state
+    if _needs_decision(details):
+        return Line("Your decision", tone="warn")
+    if is_held_up(details.status):
+        return Line("Held up", tone="warn")
+    return Line(sentence(state), tone="warn" if state in {"failed", "unreadable"} else "plain")
+
+
+def _find_answer(details: StudyDetails) -> Answer:
+    status = details.status
+    if details.findings is not None and details.findings.answer is not None:
+        return details.findings.answer
+    if status is None or status.finished:
+        return Answer(sentence(details.study.result or ""))
+    if status.waiting and status.limited:
+        return Answer(f"It needs the approval of {count(status.quorum, 'member')}.")
+    if status.waiting:
+        approved = sum(standing.state == "approved" for standing in status.decisions)
+        return Answer(f"{approved} of {len(status.decisions)} approved.")
+    progress = f"Round {status.round + 1} of {status.rounds}"
+    return Answer(f"{progress} waits for {some(status.blocking.clients)}." if status.blocking else f"{progress}.")
+
+
+def _list_notes(details: StudyDetails) -> Iterable[str | None]:
+    study, status, findings = details.study, details.status, details.findings
+    has_answer = findings is not None and findings.answer is not None
+    if findings is not None and has_answer:
+        yield from mark_notices(findings.notices)
+    yield study.terms_warning
+    if status is not None and (has_answer or not status.finished):  # otherwise the result has these
+        yield "; ".join(list_exceptions(status.decisions, status.missing))
+        yield status.outcome.warning if status.outcome else None
+    if study.decision not in (None, "undecided") and (study.decision != "approved" or study.state == "waiting"):
+        yield f"your decision: {study.decision}"
+    yield from (study.table_warning, study.budget_warning)
+    if study.rejected:
+        yield "some of your updates were rejected"

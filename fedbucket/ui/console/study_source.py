@@ -1,0 +1,117 @@
+"""Where a new study's columns come from: an earlier study, the invitation, or a draft federation.toml."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from werkzeug.datastructures import FileStorage
+
+from fedbucket.files import private_scratch
+from fedbucket.learners.proposals.defaults import DEADLINE
+from fedbucket.protocol.consortium.invitations import read_invitation
+from fedbucket.protocol.consortium.records import Members
+from fedbucket.protocol.errors import FedbucketError, RequestError
+from fedbucket.protocol.settings import FederationSettings, Table, read_federation, read_toml, validate
+from fedbucket.studies.monitor.overview import StudyDetails
+
+_NO_COLUMNS = "has no agreed columns: a study of a custom task is proposed with `fedbucket start`"
+
+
+@dataclass(frozen=True)
+class Source:
+    """The draft of a new study.
+
+    Attributes:
+        draft: the content of a federation.toml, with a `[table]`.
+        earlier: the study that it is taken from; None for an upload, which the form carries from page to page.
+    """
+
+    draft: dict[str, Any]
+    earlier: FederationSettings | None = None
+
+    @cached_property
+    def schema(self) -> Table:
+        """The agreed columns."""
+        return validate(Table, self.draft.get("table", {}), "the draft's [table]")
+
+    @property
+    def is_whole_study(self) -> bool:
+        """Whether it is an uploaded federation.toml, whose analysis the form keeps. An invitation has no name."""
+        return self.earlier is None and "name" in self.draft
+
+    def is_about(self, label: str) -> bool:
+        """Return whether these are the columns of the table with this label. A draft that names none suits any."""
+        return label == self.table_label or (self.is_whole_study and not self.table_label)
+
+    @property
+    def table_label(self) -> str:
+        """The name of the offered table; empty for the tables that members joined with."""
+        return str(self.draft.get("study", {}).get("table") or "")
+
+    @property
+    def carried(self) -> dict[str, str]:
+        """The hidden fields from which `read_carried` or `from_study` returns it again."""
+        return {"source": self.earlier.name} if self.earlier else {"draft": json.dumps(self.draft, default=str)}
+
+
+def list_schemas(studies: Sequence[StudyDetails]) -> list[FederationSettings]:
+    """Return the studies that have agreed columns, the newest first."""
+    newest_first = sorted(studies, key=lambda each: -(each.proposed_at or 0.0))
+    return [each.settings for each in newest_first if each.settings and each.settings.table]
+
+
+def choose_widest(studies: Sequence[FederationSettings]) -> FederationSettings:
+    """Return the first study with the most columns: a regression or a validation keeps only those that it needs."""
+    return max(studies, key=lambda settings: len(settings.table.columns) if settings.table else 0)
+
+
+def from_study(earlier: FederationSettings) -> Source:
+    """Return an earlier study as a draft, without what was chosen for its own kind and roster."""
+    if earlier.table is None or earlier.study is None:
+        raise RequestError("source", _NO_COLUMNS)
+    draft = json.loads(earlier.to_bytes())
+    del draft["client"]
+    draft["round"].pop("sample", None)
+    draft["table"].pop("holdout", None)  # a new study does not inherit an outdated rule
+    draft["study"] = earlier.study.model_dump(include={"table", "wait"})
+    if earlier.secure_aggregation is None or earlier.secure_aggregation.colluding <= 1:
+        draft.pop("secure_aggregation", None)  # it is then on where possible
+    return Source(draft, earlier)
+
+
+def from_upload(upload: FileStorage, members: Members) -> Source:
+    """Return the draft in an uploaded invitation or federation.toml; raises RequestError."""
+    with private_scratch() as folder:
+        upload.save(path := folder / "upload")
+        is_json = path.read_bytes().lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"{")
+        try:
+            draft = _read_invited(path, members) if is_json else _read_draft(path)
+        except FedbucketError as error:
+            raise RequestError("upload", str(error).replace(str(path), upload.filename or "the file")) from error
+    if draft.get("table") is None:
+        raise RequestError("upload", f"{upload.filename} {_NO_COLUMNS}")
+    return Source(draft)
+
+
+def read_carried(text: str) -> Source:
+    """Return the uploaded draft that a form has carried; raises ValueError."""
+    draft = json.loads(text)
+    if not isinstance(draft, dict):
+        raise ValueError("the form has lost its draft: upload it again")
+    return Source(draft)
+
+
+def _read_invited(path: Path, members: Members) -> dict[str, Any]:
+    invitation = read_invitation(path)
+    if invitation.id != members.id:
+        raise FedbucketError(f"{path} is the invitation to another consortium than {members.consortium}")
+    sections = invitation.model_dump(mode="json", include={"table", "privacy"})
+    return {"rounds": 1, "round": {"deadline": DEADLINE}, **sections}
+
+
+def _read_draft(path: Path) -> dict[str, Any]:
+    read_federation(path)  # names every mistake with its line
+    return read_toml(path)

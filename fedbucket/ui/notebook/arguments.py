@@ -1,0 +1,195 @@
+"""Read the arguments of `fedbucket.new` as a request, and word messages with their names instead of flags."""
+
+import math
+import re
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from difflib import get_close_matches
+from functools import cache
+from numbers import Integral, Real
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedbucket.learners.kinds import list_request_classes, request_named
+from fedbucket.learners.prediction.table_model import reword_commands
+from fedbucket.learners.proposals.options import Option
+from fedbucket.learners.proposals.request import ModelRequest
+from fedbucket.learners.proposals.unsupported import NO_FORMULA, NO_OFFSET, NO_SPLINES, NO_WEIGHTS
+from fedbucket.protocol.errors import FedbucketError, RequestError
+from fedbucket.protocol.settings.tables.models import MODELS
+from fedbucket.reports.runs.lookup import find_fitted_model
+from fedbucket.reports.runs.run import Run
+
+_OWN_FLAGS = {f"--{name}": f"{name}=" for name in ("model", "target", "person", "include", "noun", "epsilon", "sites")}
+_OWN_FLAGS |= {"--no-privacy": "privacy=False", "--site-column": "site=", "--label": "labels=", "--unit": "units="}
+_OWN_FLAGS |= {"--no-secure-aggregation": "secure_aggregation=False", "--task": "task="}
+_UNSUPPORTED = {
+    "formula": NO_FORMULA,
+    "weight": NO_WEIGHTS,
+    "spline": NO_SPLINES,
+    "knots": NO_SPLINES,
+    "offset": NO_OFFSET,
+}
+_FLAG_WITH_VALUE = re.compile(
+    r"--(task|link|model) (classification|regression|identity|log|additive|glm)\b"
+    r"|(?<=pass )--(category|target) ('.*'|\S+)(?=\.$)"
+)
+_OWN_FIELDS = {"is_private": "privacy", "columns": "inputs", "only_counts": "model", "masked": "secure_aggregation"}
+_REMEDIES = {
+    "Use more rounds": 'Use more rounds, as in study.run(changes={"rounds": 30})',
+    "Raise `rounds`": 'Use more rounds, as in study.run(changes={"rounds": 50})',
+    "table.site_effects = true": "site_effects=True",
+    "move it to `ignore`": "leave it out of inputs=",
+    "move columns to `ignore`": "name fewer inputs=",
+    'make it a kind = "category"': 'convert it with astype("category")',
+    "Give each number a `range`": 'Set ranges, as in study.run(changes={"table.columns.NAME.range": [0, 100]})',
+}
+_TYPES: Mapping[type, tuple[Any, str]] = {
+    bool: (bool | np.bool_, "True or False"),
+    int: (Integral, "an integer"),
+    float: (Real, "a number"),
+    str: (str | Path, "a string"),
+}
+
+
+def list_options(request_class: type[ModelRequest]) -> dict[str, Option]:
+    """Return a kind's options by the names of their arguments: `--main-input` is main_input, and `--input` inputs."""
+    options = request_class.options or [option for option in request_class.study_options if not option.selects]
+    return {_name_argument(option): option for option in options}
+
+
+def _name_argument(option: Option) -> str:
+    name = option.name.removeprefix("--").replace("-", "_")
+    return re.sub("y$", "ie", name) + "s" if option.is_repeatable else name
+
+
+def choose_request_class(model: str | None, given: Mapping[str, Any]) -> type[ModelRequest]:
+    """Return the kind that `model` names, or else that the other arguments select."""
+    if model is not None and model not in MODELS:
+        raise RequestError("model", f"expected one of {', '.join(MODELS)}, got {model!r}")
+    selected = [
+        each
+        for each in list_request_classes()
+        if any(option.selects and given.get(name) for name, option in list_options(each).items())
+    ]
+    if model is not None or not selected:
+        return request_named(model)
+    return min(selected, key=lambda each: len(given.keys() - list_options(each).keys()))
+
+
+def build_request(request_class: type[ModelRequest], model: str | None, given: Mapping[str, Any]) -> ModelRequest:
+    """Return the request; raises TypeError for an unknown argument, and RequestError for one that does not fit."""
+    options = list_options(request_class)
+    for name in sorted(given.keys() - options.keys()):
+        _refuse_foreign(name)
+    selectors = [name for name, option in options.items() if model and option.selects == model]
+    if selectors and not given.keys() & set(selectors):
+        raise RequestError(selectors[0], f"is missing for model={model!r}", related=selectors[1:])
+    for name in given:
+        if model and options[name].selects not in (None, model):
+            raise RequestError(name, f"asks for model={options[name].selects!r}, got model={model!r}")
+    values = {str(options[name].field): convert_value(name, options[name], value) for name, value in given.items()}
+    with naming_arguments(options):
+        return request_class.from_options(model, values, find_fitted_model)
+
+
+def convert_value(name: str, option: Option, value: Any) -> Any:
+    """Return a value as the command line would have parsed it; raises RequestError."""
+    if isinstance(value, Mapping):
+        pairs = [f"{column}={level}" for column, level in value.items()]
+        value = pairs[0] if len(pairs) == 1 else pairs
+    if not option.is_repeatable and option.length == 1:
+        return _convert_one(name, option, value)
+    values = list(value) if isinstance(value, Iterable) and not isinstance(value, str) else [value]
+    if option.length > 1 and len(values) != option.length:
+        raise RequestError(name, f"expected {option.length} values, got {value!r}")
+    return tuple(_convert_one(name, option, each) for each in values)
+
+
+def _convert_one(name: str, option: Option, value: Any) -> Any:
+    if isinstance(value, Run):
+        return value.place
+    accepted, expected = _TYPES[option.type]
+    if not isinstance(value, accepted) or (isinstance(value, bool) and option.type is not bool):
+        raise RequestError(name, f"expected {expected}, got {type(value).__name__}")
+    value = option.type(value)
+    if option.choices and value not in option.choices:
+        raise RequestError(name, f"expected one of {', '.join(option.choices)}, got {value!r}")
+    if option.type in (int, float):
+        _check_bounds(name, option, value)
+    return value
+
+
+def _check_bounds(name: str, option: Option, value: float) -> None:
+    holds = {
+        "that is finite": math.isfinite(value),
+        f"of at least {option.at_least}": option.at_least is None or value >= option.at_least,
+        f"above {option.above}": option.above is None or value > option.above,
+        f"below {option.below}": option.below is None or value < option.below,
+    }
+    for condition, is_met in holds.items():
+        if not is_met:
+            raise RequestError(name, f"expected a number {condition}, got {value}")
+
+
+def refuse_unsupported(function: str, name: str) -> None:
+    """Raise TypeError with the nearest option, if an argument's name asks for a formula, weights or a spline."""
+    for word, problem in _UNSUPPORTED.items():
+        if word in name:
+            raise TypeError(f"{function}() has no argument {name!r}, because {reword_flags(problem)}")
+
+
+def _refuse_foreign(name: str) -> None:
+    refuse_unsupported("new", name)
+    models = [repr(model) for model in MODELS if name in list_options(request_named(model))]
+    if models:
+        raise RequestError(name, f"applies only with model={' or '.join(models)}")
+    known = {usage.partition("=")[0] for usage in _map_flags().values()}
+    hint = "".join(f". Did you mean {each!r}?" for each in get_close_matches(name, known, 1))
+    raise TypeError(f"new() got an unexpected keyword argument {name!r}{hint}")
+
+
+@cache
+def _map_flags() -> dict[str, str]:
+    usages = dict(_OWN_FLAGS)
+    for request_class in list_request_classes():
+        for name, option in list_options(request_class).items():
+            usages[option.name] = f"{name}=True" if option.type is bool else f"{name}="
+            if "/" in option.flag:
+                usages[option.flag.partition("/")[2]] = f"{name}=False"
+    return usages
+
+
+def _write_argument(match: re.Match[str]) -> str:
+    flag, value = filter(None, match.groups())
+    with suppress(ValueError):  # not quoted for a shell
+        (value,) = shlex.split(value)
+    return f"categories={[value]!r}" if flag == "category" else f"{flag}={value!r}"
+
+
+def reword_flags(text: str) -> str:
+    """Return a message with the arguments of `fedbucket.new` instead of the flags of `fedbucket new`."""
+    text = _FLAG_WITH_VALUE.sub(_write_argument, reword_commands(text))
+    for remedy, in_python in _REMEDIES.items():
+        if in_python not in text:
+            text = text.replace(remedy, in_python)
+    text = re.sub(r"`fedbucket new (--[^`]+)`", r"\1", text).replace("`fedbucket new`", "fedbucket.new")
+    return re.sub(r"(?<![\w'-])--[a-z][a-z-]*", lambda flag: _map_flags().get(flag[0], flag[0]), text)
+
+
+@contextmanager
+def naming_arguments(options: Mapping[str, Option]) -> Iterator[None]:
+    """Make the block's errors name arguments, instead of flags and of the fields behind these options."""
+    names = _OWN_FIELDS | {option.field: name for name, option in options.items()}
+    try:
+        yield
+    except RequestError as error:
+        related = ", ".join(f"{names.get(field, field)}=" for field in error.related)
+        problem = reword_flags(error.problem) + (f" (see {related})" if related else "")
+        raise RequestError(names.get(error.field, error.field), problem) from None
+    except FedbucketError as error:
+        error.args = (reword_flags(str(error)),)
+        raise

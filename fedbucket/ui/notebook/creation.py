@@ -1,0 +1,169 @@
+"""`fedbucket.new`."""
+
+from collections.abc import Mapping, Sequence
+from numbers import Integral
+from os import PathLike
+from pathlib import Path
+from typing import Any, Literal, TypedDict, Unpack
+
+from fedbucket.extras import own_errors
+from fedbucket.files import private_scratch
+from fedbucket.learners.proposals.defaults import LARGEST_EPSILON
+from fedbucket.learners.proposals.options import Option
+from fedbucket.learners.proposals.request import Scope
+from fedbucket.protocol.errors import RequestError
+from fedbucket.protocol.stores.urls import in_bucket
+from fedbucket.reports.runs.run import Run
+from fedbucket.studies.create.trial_sites import HeldTable, OneTable, SiteData, TableSource
+from fedbucket.studies.propose.preparation import FromFiles, prepare_study
+from fedbucket.studies.propose.study_plan import StudyRequest
+from fedbucket.ui.notebook.arguments import (
+    build_request,
+    choose_request_class,
+    convert_value,
+    list_options,
+    naming_arguments,
+)
+from fedbucket.ui.notebook.study import Study, warn_of
+from fedbucket.wording import make_id
+
+
+class ModelOptions(TypedDict, total=False):
+    """The arguments that only some kinds of study have. Each is the option of `fedbucket new` with that name."""
+
+    family: Literal["gaussian", "binomial", "poisson"]
+    exposure: str
+    bounds: tuple[float, float]
+    time: str
+    event: str | Mapping[str, object]
+    group: str
+    main_input: str
+    interactions: Sequence[str]
+    references: Mapping[str, object]
+    ridge: float
+    site_effects: bool
+    pairs: bool
+    link: Literal["identity", "log"]
+    categories: Sequence[str]
+    steps: int
+    robust: bool
+    event_rate: float
+    validate: Run | str | Path
+    validate_column: str
+    horizon: float
+    thresholds: Sequence[float]
+    by: str
+    per_site: bool
+    images: bool
+    text: str
+    encoder: str | Path
+
+
+def new(
+    data: Any,
+    *,
+    site: str | None = None,
+    sites: int | None = None,
+    target: str | None = None,
+    model: str | None = None,
+    task: Literal["classification", "regression"] | None = None,
+    inputs: Sequence[str] | None = None,
+    person: str | None = None,
+    include: Sequence[str] = (),
+    epsilon: float | None = None,
+    privacy: bool = True,
+    secure_aggregation: bool | None = None,
+    name: str = "study",
+    labels: Mapping[str, str] | None = None,
+    units: Mapping[str, str] | None = None,
+    noun: str | None = None,
+    **options: Unpack[ModelOptions],
+) -> Study:
+    """Prepare a table study with the defaults of `fedbucket new`. Its notices are issued as `StudyWarning`.
+
+    Args:
+        data: one table with `site` or `sites`, or a dict with one per site. A table is a data frame of pandas, Polars
+            or Arrow, or a path.
+        site, sites: the column that names each row's site, or else how many sites to deal the rows out to.
+        target: the outcome, as "died" or with its event, as "status=dead".
+        model: "additive" (the default) or "trees" to predict, "glm" for coefficients, "statistics" for a baseline
+            table, or "counts". `time` and `event` ask for a survival analysis, and `validate` for a validation.
+        task: whether a prediction's target holds classes or numbers, where its values would suggest the other.
+        inputs: the columns to use; all suitable ones by default. A named column keeps all its frequent codes.
+        person: the column that identifies a person; detected by default, and "" for none.
+        include: inclusion criteria, such as "age >= 18".
+        epsilon, privacy: ε for one row or person at δ = 1e-5, or `privacy=False` for exact results.
+        secure_aggregation: whether updates are masked; by default from three sites on.
+        name, labels, units, noun: what results call the study, columns, their units, and one row.
+        options: see `ModelOptions`.
+
+    Example:
+        study = fedbucket.new(frame, site="hospital", target="died", model="glm", inputs=["treated", "age"])
+        study.run().result.estimates.frame()
+    """
+    given: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
+    with own_errors("tables"), naming_arguments({}):
+        _check_plain_arguments({"site": site, "target": target, "model": model, "person": person, "name": name}, task)
+        request_class, columns = choose_request_class(model, given), _list_texts("inputs", inputs)
+        if columns is not None and "inputs" in list_options(request_class):
+            given["inputs"], columns = columns or ("",), None
+        request, criteria = build_request(request_class, model, given), _list_texts("include", include)
+        scope = Scope(target, person, criteria, privacy, labels or {}, units or {}, noun, columns=columns, task=task)
+        tables, epsilon = _read_sites(data, site, sites), _check_epsilon(epsilon, privacy)
+        with naming_arguments(list_options(request_class)), private_scratch() as unused:
+            basis = FromFiles(unused / (make_id(name) or "study"), tables, epsilon)
+            prepared = prepare_study(basis, StudyRequest(analysis=request, scope=scope, masked=secure_aggregation))
+    study = Study(prepared, request)
+    warn_of(study.notices)
+    return study
+
+
+def _check_plain_arguments(texts: Mapping[str, object], task: object) -> None:
+    for name, value in texts.items():
+        if value is not None and not isinstance(value, str):
+            raise RequestError(name, f"expected a name, got {type(value).__name__}")
+    if task not in (None, "classification", "regression"):
+        raise RequestError("task", f"expected 'classification' or 'regression', got {task!r}")
+
+
+def _list_texts(name: str, value: object) -> tuple[str, ...] | None:
+    return None if value is None else tuple(convert_value(name, Option(name, name, "", is_repeatable=True), value))
+
+
+def _check_epsilon(epsilon: object, privacy: object) -> float | None:
+    if not isinstance(privacy, bool):
+        raise RequestError("privacy", f"expected True or False, got {privacy!r}")
+    if epsilon is None:
+        return None
+    if not privacy:
+        raise RequestError("epsilon", "expected either a number here, or privacy=False")
+    number = float(convert_value("epsilon", Option("epsilon", None, "", type=float, above=0), epsilon))
+    if number > LARGEST_EPSILON:
+        raise RequestError("epsilon", f"expected at most {LARGEST_EPSILON}, got {number:g}", related=["privacy"])
+    return number
+
+
+def _read_sites(data: Any, site: str | None, sites: Any) -> SiteData:
+    if not isinstance(data, Mapping):
+        if sites is not None and not isinstance(sites, Integral):
+            raise RequestError("sites", f"expected a number of sites, got {type(sites).__name__}", related=["site"])
+        return OneTable(_read_table(data, "data"), site, None if sites is None else int(sites))
+    if site is not None or sites is not None:
+        raise RequestError("sites" if site is None else "site", "leave it out: the keys of a dict name the sites")
+    tables = {str(name): _read_table(table, f"data[{name!r}]") for name, table in data.items()}
+    if not tables or len(tables) < len(data):
+        raise RequestError("data", f"expected tables under distinct names, got the keys {list(data)}")
+    return tables
+
+
+def _read_table(table: Any, argument: str) -> TableSource:
+    from fedbucket.tables.schema.data_frames import format_frame  # imports PyArrow
+
+    if not isinstance(table, str | PathLike):
+        return HeldTable(format_frame(table, argument))
+    if in_bucket(str(table)):
+        return str(table)
+    path = Path(table).expanduser()
+    if not path.exists():
+        raise RequestError(argument, f"expected a file or a folder, and found none at {path.resolve()}")
+    return path

@@ -1,0 +1,382 @@
+"""Federated table models as estimators of scikit-learn."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
+from typing import Any, Literal, Self
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+from numpy.typing import NDArray
+from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
+from sklearn.metrics import accuracy_score, r2_score
+from sklearn.utils import assert_all_finite, check_array, check_consistent_length, column_or_1d
+from sklearn.utils.multiclass import check_classification_targets
+from sklearn.utils.validation import check_is_fitted, validate_data
+
+from fedbucket.learners.kinds import request_named
+from fedbucket.learners.prediction.frames import frame_blocks
+from fedbucket.learners.prediction.input_check import InputCheck
+from fedbucket.learners.prediction.table_model import TableModel, list_site_warnings
+from fedbucket.protocol.errors import SettingsError, TaskError, UnusableInput
+from fedbucket.protocol.notices import Notice
+from fedbucket.reports.runs.result import Result, remove_exact_figures
+from fedbucket.tables.formats.normalising import level_key
+from fedbucket.tables.formats.sources import tidy_names
+from fedbucket.ui.notebook.arguments import refuse_unsupported, reword_flags
+from fedbucket.ui.notebook.creation import new
+from fedbucket.ui.notebook.study import warn_caller, warn_of
+from fedbucket.wording import count, make_id, some
+
+_PASSING_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
+_OWN_ARGUMENTS = {"epsilon", "privacy", "model", "task", "target", "site", "sites"}
+
+
+class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
+    """What both estimators share: each fit is one local study."""
+
+    result_: Result | None
+    __metadata_request__fit = {"sites": True, "persons": True}  # noqa: RUF012 - scikit-learn's form of a default
+
+    __metadata_request__score = {"sites": True}  # noqa: RUF012
+    __metadata_request__predict = {"sites": True}  # noqa: RUF012
+
+    def __init__(
+        self,
+        *,
+        epsilon: float | None = None,
+        privacy: bool = True,
+        model: str | None = None,
+        n_sites: int | None = None,
+        options: Mapping[str, Any] | None = None,
+        allow_out_of_range: bool = False,
+    ) -> None:
+        self.epsilon = epsilon
+        self.privacy = privacy
+        self.model = model
+        self.n_sites = n_sites
+        self.options = options
+        self.allow_out_of_range = allow_out_of_range
+
+    def __sklearn_tags__(self) -> Any:
+        tags = super().__sklearn_tags__()
+        tags.input_tags.allow_nan = tags.input_tags.string = True
+        tags.non_deterministic = self.privacy
+        return tags
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave a private fit's exact figures out of pickles and copies, which people pass on as the model."""
+        state = dict(super().__getstate__())
+        if state.get("result_") is not None:
+            state["result_"] = remove_exact_figures(state["result_"], self.model_.results.keys())
+        return state
+
+    @property
+    def feature_importances_(self) -> NDArray[np.float64]:
+        """Each column's share of the importances of an additive model or of trees; 0 for one that is left out."""
+        check_is_fitted(self)
+        importances = self.model_.importances
+        names = tidy_names(self._list_input_names()) if hasattr(self, "n_features_in_") else self.model_.table.inputs
+        values = np.array([importances.get(name, 0.0) for name in names])
+        return np.asarray(values / (values.sum() or 1.0), np.float64)
+
+    def personalize(self, X: Any, y: Any, site: Any = None, persons: Any = None) -> Self:
+        """Return a copy that is adapted to one site's rows, as by `TableModel.personalize`. It is not private.
+
+        Example:
+            model.personalize(X[at_lyon], y[at_lyon], site="Lyon").predict(new_rows)
+        """
+        check_is_fitted(self)
+        table = self.model_.table
+        frame = self._read_inputs(X, reset=False)
+        check_consistent_length(frame, y, persons)
+        frame[table.target] = self._encode_target(_check_target(y))
+        person = None
+        if persons is not None and table.person is not None:
+            frame[table.person] = np.asarray(persons)
+        elif persons is not None:
+            person = _add_column(frame, "person", persons)
+        elif table.person is not None and table.person not in frame:
+            raise UnusableInput("persons: expected each row's person, as in fit")
+        client = None if site is None else self._find_client(str(site))
+        personalized = copy(self)
+        try:
+            personalized.model_ = self.model_.personalize(frame, client, person=person)
+        except TaskError as error:
+            raise UnusableInput(str(error)) from error
+        personalized.result_ = None  # it describes the private model
+        return personalized
+
+    def _encode_target(self, y: NDArray[Any]) -> NDArray[Any]:
+        return y.astype(np.float64)
+
+    def _fit(self, X: Any, y: Any, sites: Any, persons: Any, task: Literal["classification", "regression"]) -> None:
+        if (sites is None) == (self.n_sites is None):
+            raise UnusableInput("expected either fit(X, y, sites=…) with each row's site, or n_sites for random sites")
+        frame = self._read_inputs(X, reset=True)
+        check_consistent_length(frame, y, sites, persons)
+        inputs, arguments = tidy_names(frame.columns), dict(self.options or {})
+        for name in sorted(arguments.keys() & _OWN_ARGUMENTS):
+            raise UnusableInput(f"options: leave out {name!r}, which the estimator and fit have their own way to set")
+        is_prediction = request_named(self.model) is request_named(None)
+        if is_prediction and "inputs" not in arguments:
+            labels = dict(zip(inputs, frame.columns, strict=True))
+            arguments["inputs"] = [name for name in inputs if not _names_site(frame[labels[name]], sites)] or None
+        for role, values in {"target": y, "site": sites, "person": persons}.items():
+            if values is not None:
+                arguments[role] = _add_column(frame, role, values)
+        arguments |= {"epsilon": self.epsilon, "privacy": self.privacy, "model": self.model, "sites": self.n_sites}
+        try:
+            study = new(frame, task=task, **arguments)
+            run = study.run(baselines=False, quiet=True)
+            self.model_, self.result_, self.sites_ = run.model(), run.result, study.sites
+            self.model_.require_fitted("the model")
+        except (SettingsError, TaskError) as error:
+            problem = str(error).replace("bounds=", 'options={"bounds": (low, high)}')
+            raise UnusableInput(f"{problem} (X has n_samples={len(frame)}, n_features={len(inputs)})") from error
+        unused = {name: reason for name, reason in study.unused.items() if name in inputs}
+        notices = [Notice("doubtful-column", f"{name!r} is left out: it {reason}.") for name, reason in unused.items()]
+        warn_of(notice for notice in notices if notice not in study.notices)
+
+    def _read_inputs(self, X: Any, reset: bool) -> pd.DataFrame:
+        """Return a new frame whose columns have the names that the model knows."""
+        if isinstance(X, pd.DataFrame):
+            frame = X.reset_index(drop=True)
+        elif hasattr(X, "__arrow_c_stream__") and hasattr(X, "schema"):
+            frame = pa.table(X).to_pandas()
+        else:
+            frame = pd.DataFrame(check_array(X, dtype=None, ensure_all_finite="allow-nan")).infer_objects()
+        if not reset and not hasattr(self, "n_features_in_"):  # a wrapped model finds its columns by name
+            return frame
+        validate_data(self, frame, reset=reset, skip_check_array=True)
+        return frame.set_axis(self._list_input_names(), axis="columns")
+
+    def _list_input_names(self) -> list[str]:
+        numbered = [f"x{place}" for place in range(self.n_features_in_)]
+        return list(getattr(self, "feature_names_in_", numbered))
+
+    def _compute_outputs(self, X: Any, sites: Any) -> NDArray[np.float64]:
+        """Return the probabilities of the model's classes, or its values as one column."""
+        check_is_fitted(self)
+        frame = self._read_inputs(X, reset=False)
+        check = InputCheck(self.model_.table, self.model_.ranges)  # of all rows: one site may be unlike the others
+        outputs = np.empty((len(frame), len(self.model_.classes) or 1))
+        for model, rows in self._choose_models(sites, len(frame)):
+            blocks = [model.score_block(block, check) for block in frame_blocks(model.table, frame[rows])]
+            outputs[rows] = np.concatenate([outputs[:0], *blocks])
+        notices = (self.result_ or self.model_).notices
+        is_drowned = any(notice.code == "excess-noise" for notice in notices)  # then so are its ranges
+        if not self.allow_out_of_range and not is_drowned:
+            check.refuse_mismatch("X", "set_params(allow_out_of_range=True)")
+        notes = check.list_notes() + (list_site_warnings(self.model_, _PASSING_SITES) if sites is None else [])
+        if notes:
+            warn_caller(UserWarning("\n".join(notes)))
+        return outputs
+
+    def _choose_models(self, sites: Any, rows: int) -> Iterator[tuple[TableModel, NDArray[np.bool_]]]:
+        """Yield each site's model with its rows, and warn of the sites that the model does not know."""
+        if sites is None:
+            yield self.model_, np.ones(rows, bool)
+            return
+        given = np.asarray(sites, object).astype(str)
+        if given.ndim and given.size != rows:
+            raise UnusableInput(f"sites: expected one name, or one for each of {count(rows, 'row')}, got {given.size}")
+        names, unknown = np.broadcast_to(given.ravel(), rows), []
+        for name in np.unique(names).tolist():
+            client = self._find_client(name)
+            if self.model_.sites and client not in self.model_.sites:
+                unknown.append(repr(name))
+            model = self.model_.at_site(client)
+            if not model.sites:  # a personalised model warns of any other site
+                warn_of(notice for notice in model.notices if notice.code == "mean-intercept")
+            yield model, names == name
+        if unknown:
+            sentence = f"The model has no effect for the site {some(unknown, 10)}, and predicts for the average one."
+            warn_of([Notice("mean-intercept", sentence, remedy="Check the spelling, or validate it there first.")])
+
+    def _find_client(self, site: str) -> str:
+        """Return a site's id in the model, or else its name."""
+        key = level_key(site)
+        ids: dict[str, str] = {level_key(name): client for name, client in self.sites_.items()}
+        spellings = (each for each in (site, make_id(site), make_id(key)) if each in self.model_.sites)
+        return ids.get(key) or next(spellings, site)
+
+    @classmethod
+    def _wrap(cls, model: TableModel) -> Self:
+        model.require_fitted("the model")
+        estimator = cls()
+        estimator.model_, estimator.result_, estimator.sites_ = model, None, {}
+        notices = [notice for notice in model.notices if notice.code != "mean-intercept"]  # predictions say that
+        warn_of(notice.reworded(reword_flags) for notice in notices)
+        return estimator
+
+
+class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore[misc]
+    """A classifier that is fitted by a federated study on this machine.
+
+    ε covers one fit. Preprocessing that is fitted on the pooled rows is outside it, and so are repeated fits, as in
+    cross-validation or a search.
+
+    Args:
+        epsilon, privacy, model: as in `fedbucket.new`.
+        n_sites: deal the rows out to so many sites at random, instead of taking `sites` in `fit`.
+        options: further arguments of `fedbucket.new`.
+        allow_out_of_range: predict even if most values of a column lie outside the learned range.
+
+    Attributes:
+        classes_: the labels, of the type that was given.
+        model_, result_: the study's `TableModel` and `Result`.
+
+    Example:
+        FederatedClassifier(epsilon=4).fit(X, y, sites=frame.hospital).predict_proba(X)
+    """
+
+    __metadata_request__predict_proba = {"sites": True}  # noqa: RUF012
+
+    def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None, **unsupported: Any) -> Self:
+        """Run the study. `sites` and `persons` name those of each row; ε then protects a person."""
+        _refuse_arguments(unsupported)
+        y = _check_target(y)
+        check_classification_targets(y)
+        classes, codes = np.unique(y, return_inverse=True)
+        if len(classes) < 2:
+            raise UnusableInput(f"y: expected two classes or more, got {len(classes)} class")
+        levels = _name_classes(classes)
+        self._fit(X, np.array(levels, object)[codes], sites, persons, "classification")
+        self._set_classes(classes, levels)
+        return self
+
+    def predict_proba(self, X: Any, sites: Any = None) -> NDArray[np.float64]:
+        """Return the probabilities of `classes_`: at each row's site or, without `sites`, at the average one."""
+        outputs = self._compute_outputs(X, sites)
+        probabilities = np.zeros((len(outputs), len(self.classes_)))
+        probabilities[:, self._class_places] = outputs
+        return probabilities
+
+    def predict(self, X: Any, sites: Any = None) -> NDArray[Any]:
+        """Return the most probable label of each row."""
+        probabilities = self.predict_proba(X, sites)
+        assert_all_finite(probabilities, input_name="probabilities")
+        labels: NDArray[Any] = self.classes_[probabilities.argmax(axis=1)]
+        return labels
+
+    def score(self, X: Any, y: Any, sample_weight: Any = None, sites: Any = None) -> float:
+        """Return the accuracy: at each row's site or, without `sites`, at the average one."""
+        return float(accuracy_score(y, self.predict(X, sites), sample_weight=sample_weight))
+
+    def _encode_target(self, y: NDArray[Any]) -> NDArray[Any]:
+        unknown = set(y.tolist()) - set(self.classes_.tolist())
+        if unknown:
+            raise UnusableInput(f"y: expected the classes {self.classes_.tolist()}, got {unknown.pop()!r}")
+        levels = np.full(len(self.classes_), None)  # a class that the study left out is missing
+        levels[self._class_places] = self.model_.classes
+        return np.asarray(levels[np.searchsorted(self.classes_, y)])
+
+    @classmethod
+    def from_model(cls, model: TableModel, classes: Sequence[Any] | None = None) -> Self:
+        """Return a fitted estimator for the model of a real study, for scorers and `permutation_importance`.
+
+        Args:
+            classes: your label for each of `model.classes`. By default, integers and booleans become such.
+        """
+        if not model.classes:
+            raise UnusableInput("model: it has no classes: use FederatedRegressor.from_model")
+        labels = np.asarray(_type_labels(model.classes) if classes is None else classes)
+        if len(labels) != len(model.classes) or len(np.unique(labels)) != len(labels):
+            raise UnusableInput(f"classes: expected a label for each of {model.classes}, got {labels.tolist()}")
+        estimator, order = cls._wrap(model), np.argsort(labels)
+        estimator._set_classes(labels[order], [model.classes[place] for place in order])
+        return estimator
+
+    def _set_classes(self, classes: NDArray[Any], levels: Sequence[str]) -> None:
+        keys = [level_key(level) for level in levels]
+        self.classes_ = classes
+        self._class_places = [keys.index(level_key(level)) for level in self.model_.classes]
+        rare = np.delete(classes, self._class_places).tolist()
+        if rare:
+            sentence = f"The classes {rare} are left out, and get the probability 0: too few persons have them."
+            warn_of([Notice("rows-left-out", sentence)])
+
+
+class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[misc]
+    """The same as `FederatedClassifier` for a numeric target. Pooled preprocessing and repeated fits are outside ε.
+
+    Example:
+        FederatedRegressor(epsilon=4).fit(X, y, sites=frame.hospital).predict(X)
+    """
+
+    def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None, **unsupported: Any) -> Self:
+        """Run the study. `sites` and `persons` name those of each row; ε then protects a person."""
+        _refuse_arguments(unsupported)
+        self._fit(X, _check_target(y).astype(np.float64), sites, persons, "regression")
+        return self
+
+    def predict(self, X: Any, sites: Any = None) -> NDArray[np.float64]:
+        """Return each row's value: at its site or, without `sites`, at the average one."""
+        return self._compute_outputs(X, sites)[:, 0]
+
+    def score(self, X: Any, y: Any, sample_weight: Any = None, sites: Any = None) -> float:
+        """Return r²: at each row's site or, without `sites`, at the average one."""
+        return float(r2_score(y, self.predict(X, sites), sample_weight=sample_weight))
+
+    @classmethod
+    def from_model(cls, model: TableModel) -> Self:
+        """Return a fitted estimator for the model of a real study, for scorers and `permutation_importance`."""
+        if model.classes:
+            raise UnusableInput("model: it has classes: use FederatedClassifier.from_model")
+        return cls._wrap(model)
+
+
+def _refuse_arguments(arguments: Mapping[str, Any]) -> None:
+    for name in arguments:
+        try:
+            refuse_unsupported("fit", name)
+        except TypeError as error:
+            problem = str(error).replace("exposure=", 'options={"exposure": COLUMN}').replace("person=", "persons=")
+            raise TypeError(problem) from None
+        raise TypeError(f"fit() got an unexpected keyword argument {name!r}")
+
+
+def _names_site(column: pd.Series, sites: Any) -> bool:
+    """Return whether a column has one value at each site, and another at each."""
+    if sites is None:
+        return False
+    pairs = pd.DataFrame({"value": column, "site": np.ravel(sites)}).astype(str).drop_duplicates()
+    return bool(pairs["value"].is_unique and pairs["site"].is_unique)
+
+
+def _check_target(y: Any) -> NDArray[Any]:
+    values: NDArray[Any] = column_or_1d(y, warn=True)
+    if pd.isna(values).any():
+        raise UnusableInput("Input y contains NaN or missing values: leave these rows out")
+    assert_all_finite(values, input_name="y")
+    is_nullable = isinstance(y, pd.Series) and y.dtype.kind in "biu"  # scikit-learn reads these as floats
+    return np.asarray(y) if is_nullable else values
+
+
+def _add_column(frame: pd.DataFrame, role: str, values: Any) -> str:
+    """Add values by position, under a name that no input has, and return that name."""
+    name, taken = role, {level_key(column) for column in frame.columns}
+    while name in taken:
+        name = f"row {name}"
+    frame[name] = np.asarray(values).reshape(len(frame))
+    return name
+
+
+def _name_classes(classes: NDArray[Any]) -> list[str]:
+    """Return a level for each label: its text, unless a table would read some as missing or as synonyms."""
+    texts = [str(label) for label in classes]
+    keys = {level_key(text) for text in texts} - {""}
+    is_plain = len(keys) == len(texts) and all(re.fullmatch(r"[\w -]+", text) for text in texts)
+    if is_plain and (len(texts) == 2 or not keys & {"yes", "true"}):
+        return texts
+    return [f"class {place}" for place in range(len(texts))]
+
+
+def _type_labels(levels: Sequence[str]) -> list[Any]:
+    if all(re.fullmatch(r"0|-?[1-9]\d*", level) for level in levels):
+        return [int(level) for level in levels]
+    if {level.lower() for level in levels} == {"false", "true"}:
+        return [level.lower() == "true" for level in levels]
+    return list(levels)

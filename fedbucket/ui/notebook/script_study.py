@@ -1,0 +1,98 @@
+"""`fedbucket.new_from_model`: create a study for scripts from the model itself."""
+
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from fedbucket.deployment.connect.pytorch import describe_module
+from fedbucket.deployment.connect.trees import flatten_tree
+from fedbucket.extras import own_errors
+from fedbucket.learners.tasks.tensor_roles import group_tied_names, list_statistics
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import check_identifier
+from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
+from fedbucket.protocol.visible import visible
+from fedbucket.protocol.weights import layout
+from fedbucket.studies.create.external import (
+    DEFAULT_CLIP_NORM,
+    ExternalRequest,
+    draft_settings,
+    write_external_federation,
+)
+from fedbucket.studies.create.protection import DEFAULT_EPSILON
+from fedbucket.studies.create.task_privacy import FULL_BATCH_ROUNDS
+from fedbucket.studies.propose.script_study_text import list_script_fields, list_script_notices
+from fedbucket.wording import count
+
+
+def new_from_model(
+    folder: str | Path,
+    model: Any,
+    clients: Mapping[str, int],
+    *,
+    epsilon: float = DEFAULT_EPSILON,
+    rounds: int = FULL_BATCH_ROUNDS,
+    clip_norm: float = DEFAULT_CLIP_NORM,
+    sampling_probability: float | None = None,
+    secure_aggregation: bool | None = None,
+    quorum: int | None = None,
+    share_metrics: bool = False,
+    untrained: Sequence[str] = (),
+) -> Path:
+    """Create a study that protects each example of the sites' scripts, and return its federation.toml.
+
+    This is `fedbucket new --weights … --protect example`, with the same options, for a model in memory. A module's
+    frozen weights stay out of the study, its tied weights are declared, and its untrained batch normalisation is
+    converted. A summary and all warnings are printed on standard error.
+
+    Args:
+        folder: a new folder, whose name is the study's.
+        model: a PyTorch module, a function that builds one, or nested dicts of arrays. All parties see its weights.
+        clients: each site's number of examples.
+
+    Raises:
+        FedbucketError: the folder exists, a setting is invalid, or the model cannot be trained privately.
+
+    Example:
+        fedbucket.new_from_model("digits", model, {"north": 600, "south": 500, "west": 400}, epsilon=4)
+    """
+    folder = Path(folder)
+    if not isinstance(clients, Mapping) or not clients:
+        raise SettingsError("clients", ['expected each site\'s number of examples, such as {"north": 600}'])
+    if epsilon is None:
+        raise SettingsError("epsilon", ["expected a number. For a study without noise, use `fedbucket new --weights`"])
+    for name in (folder.name, *clients):
+        check_identifier(str(name))
+    request = ExternalRequest(
+        weights=b"",
+        examples=clients,
+        epsilon=epsilon,
+        masked=secure_aggregation,
+        rounds=rounds,
+        clip_norm=clip_norm,
+        unit="example",
+        sampling_probability=sampling_probability,
+        quorum=quorum,
+        share_metrics=share_metrics,
+        untrained=[untrained] if isinstance(untrained, str) else list(untrained),
+    )
+    with own_errors():
+        settings = write_external_federation(folder, _add_model(request, model, folder.name))
+    weights = layout.load((folder / INITIAL_WEIGHTS).read_bytes())
+    lines = [f"Created {settings.name}: {count(settings.rounds, 'round')} of your own training"]
+    for heading, text in list_script_fields(folder, settings, weights, "quorum=").items():
+        lines.append(f"  {heading:<8} {text}")
+    lines += [notice.line for notice in list_script_notices(settings, weights)]
+    print(*map(visible, lines), sep="\n", file=sys.stderr)
+    return folder / "federation.toml"
+
+
+def _add_model(request: ExternalRequest, model: Any, name: str) -> ExternalRequest:
+    if not callable(model):
+        return replace(request, weights=layout.dump(flatten_tree(model), {}))
+    initial = describe_module(model, draft_settings(name, request))
+    undetected = set(initial.untrained) - list_statistics(initial.untrained)
+    untrained = [*request.untrained, *sorted(undetected)]
+    return replace(request, weights=initial.content, untrained=untrained, tied=group_tied_names(initial.tied))
