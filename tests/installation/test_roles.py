@@ -176,7 +176,7 @@ def test_a_client_opens_its_account_and_takes_part(local: Installed) -> None:
 
 
 def test_a_federation_runs_beside_modules_of_the_users_that_bear_our_names(local: Installed) -> None:
-    for name in ("client", "exchange", "aggregator", "emulation", "tests"):
+    for name in ("client", "protocol", "aggregator", "emulation", "tests"):
         (local.folder / f"{name}.py").write_text("raise AssertionError('the user\\'s own module was imported')\n")
     local.fedbucket("new", "beside", PYTHONPATH=str(local.folder))
     assert "Finished" in local.fedbucket("run", "beside/federation.toml", PYTHONPATH=str(local.folder))

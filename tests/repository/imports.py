@@ -1,11 +1,12 @@
-"""The imports of every Python file in the repository, and the layers that they must respect."""
+"""The imports of every Python file in the repository, for the rules that import-linter cannot check."""
 
 import ast
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
+from pkgutil import iter_modules
 
 ROOT = Path(__file__).parents[2]
 # Top-level folders that are imported as `fedbucket.…`.
@@ -13,33 +14,9 @@ LINKED = ("aggregator", "gcp_function", "azure_function")
 PACKAGES = (*LINKED, "fedbucket")
 NOT_SOURCE = {"build", "dist", "runs"}
 
-# Every package has one place, from the bottom up. It may import only packages in earlier rows.
-LAYERS: Sequence[set[str]] = (
-    {"aliases", "loopback", "wording"},
-    {"exchange"},
-    {"extras", "tables"},
-    {"files"},
-    {"aggregator", "client", "extraction"},
-    {"results"},
-    {"models"},
-    {"learners"},
-    {"deployment"},
-    {"audit", "report", "scaffold", "gcp_function", "azure_function"},
-    {"runs"},
-    {"operations"},
-    {"cloud", "connection", "consortium", "local"},
-    {"console", "emulators", "interactive"},
-    {"__init__"},  # the public functions
-    {"commands"},
-    {"__main__"},
-    {"emulation"},
-    {"examples"},
-    {"benchmarks"},
-    {"tests"},
-)
-PLACES = {package: place for place, row in enumerate(LAYERS) for package in row}
-UNINSTALLED = {"emulation", "examples", "benchmarks", "tests"}
-HOUSE = {"fedbucket", *PLACES}
+INSTALLED = {module.name for module in iter_modules([str(ROOT / "fedbucket")])}
+UNINSTALLED = ("emulation", "examples", "benchmarks", "tests")  # each may import those before it
+HOUSE = {"fedbucket", *INSTALLED, *UNINSTALLED}
 
 
 @dataclass(frozen=True)
@@ -63,7 +40,7 @@ class Import:
         """The layer or library that it belongs to: of `fedbucket.client.privacy`, client."""
         first, _, rest = self.module.partition(".")
         second = rest.partition(".")[0]
-        return second if first == "fedbucket" and second in PLACES else first
+        return second if first == "fedbucket" and second in INSTALLED else first
 
     def __str__(self) -> str:
         return f"{self.path}:{self.line} imports {self.module}"
@@ -135,18 +112,8 @@ def _is_typing_block(node: ast.AST) -> bool:
 
 
 def package_of(path: str) -> str:
-    """Return the package in `LAYERS` to which a file belongs."""
+    """Return the package to which a file belongs, such as `client` or `tests`."""
     return path.removeprefix("fedbucket/").partition("/")[0].removesuffix(".py")
-
-
-def upward_imports() -> list[str]:
-    """Return the imports that go up or to the side, including lazy ones and those for type checkers."""
-    ours = [found for found in imports() if found.top in PLACES and package_of(found.path) in PLACES]
-    return [
-        str(found)
-        for found in ours
-        if found.top != package_of(found.path) and PLACES[found.top] >= PLACES[package_of(found.path)]
-    ]
 
 
 def graph(lazy: bool = False) -> dict[str, set[str]]:

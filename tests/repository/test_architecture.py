@@ -8,23 +8,21 @@ import subprocess
 import sys
 import tomllib
 from functools import cache
-from importlib import import_module
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from fedbucket.aliases import MOVED
 from fedbucket.learners.kinds import KINDS, kind_named
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.protocol import errors
 from fedbucket.protocol.settings.tables.models import MODELS
-from fedbucket.ui.cli import COMMANDS
+from fedbucket.ui.cli import COMMANDS, load_command
 from tests.repository import imports as house
 from tests.repository.imports import (
     HOUSE,
+    INSTALLED,
     PACKAGES,
-    PLACES,
     ROOT,
     UNINSTALLED,
     graph,
@@ -33,7 +31,6 @@ from tests.repository.imports import (
     package_of,
     production,
     sources,
-    upward_imports,
 )
 
 # Rooms: an import of one of these belongs below one of those paths, and nowhere else.
@@ -88,7 +85,7 @@ def outside(rooms: tuple[str, ...], modules: set[str], typing: bool = True) -> l
 def test_the_imports_are_seen() -> None:
     """Of this very test: a parser that sees nothing would pass everything."""
     assert len(imports()) > 200
-    assert {"exchange", "aggregator", "client", "torch", "numpy", "pydantic"} <= {found.top for found in imports()}
+    assert {"protocol", "aggregator", "client", "torch", "numpy", "pydantic"} <= {found.top for found in imports()}
     assert any(
         found.path == "aggregator/rounds.py" and found.module == "fedbucket.protocol.triggers.events"
         for found in imports()
@@ -105,12 +102,12 @@ def test_every_folder_of_an_installed_package_is_a_package() -> None:
     assert [folder for folder in sorted(folders) if not (folder / "__init__.py").exists()] == []
 
 
-def test_every_package_has_a_place_in_one_order() -> None:
-    assert {package_of(path.relative_to(ROOT).as_posix()) for path in production()} == PLACES.keys() - UNINSTALLED
-
-
-def test_packages_only_import_downwards() -> None:
-    assert upward_imports() == []
+def test_uninstalled_folders_are_imported_only_from_later_ones():
+    ranks = {folder: rank for rank, folder in enumerate(UNINSTALLED)}
+    candidates = [entry for entry in imports() if entry.top in ranks]
+    assert candidates
+    upward = [str(entry) for entry in candidates if ranks[entry.top] > ranks.get(package_of(entry.path), -1)]
+    assert upward == []
 
 
 KIND_FOLDERS = {name.partition(".")[0] for name in KINDS.values()}
@@ -161,12 +158,15 @@ def test_only_the_modules_that_select_a_method_import_superseded_ones() -> None:
     assert current == {f"fedbucket/learners/{kind}/methods.py" for kind in ("additive", "regression", "statistics")}
 
 
+ALSO_FOR_OLDER_VERSIONS = ("tests/compatibility/", "tests/reference/")
+
+
 def test_every_internal_import_names_a_path_in_the_checkout() -> None:
     """Editors and type checkers resolve an import by its path. This also rules out the released aliases."""
     paths = {
         str(found): ROOT / found.module.replace(".", "/")
         for found in imports()
-        if found.module.startswith("fedbucket.")
+        if found.module.startswith("fedbucket.") and not found.path.startswith(ALSO_FOR_OLDER_VERSIONS)
     }
     exists = lambda path: path.is_dir() or path.with_suffix(".py").exists()  # noqa: E731
     assert [name for name, path in paths.items() if not exists(path) and not is_defined_in_package(path)] == []
@@ -180,41 +180,22 @@ def is_defined_in_package(path) -> bool:
     return any(re.search(rf"\b{path.name}\b", file.read_text()) for file in (init, *starred))
 
 
-@pytest.mark.parametrize("released", sorted(set(MOVED) - {"client.tables.task"}))  # it runs only as a task file
-def test_a_released_module_path_gives_the_current_module(released) -> None:
-    old, new = import_module(f"fedbucket.{released}"), import_module(f"fedbucket.{MOVED[released]}")
-    names = [name for name in vars(new) if not name.startswith("_")]
-    assert names
-    assert all(getattr(old, name) is getattr(new, name) for name in names)
-
-
 def test_a_circle_of_imports_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     back = house.Import("fedbucket/protocol/keys.py", 1, "fedbucket.aggregator.rounds", lazy=False, typing=False)
     found = [*imports(), back]
     monkeypatch.setattr(house, "imports", lambda: found)
     assert house.circles()
-    assert house.upward_imports() == ["fedbucket/protocol/keys.py:1 imports fedbucket.aggregator.rounds"]
 
 
 def test_nothing_is_imported_by_the_name_of_its_folder() -> None:
     """Where `client` can be imported, a user's own client.py was meant."""
-    bare = [str(found) for found in imports() if found.module.partition(".")[0] in PLACES.keys() - UNINSTALLED]
+    bare = [str(found) for found in imports() if found.module.partition(".")[0] in INSTALLED]
     assert bare == []
 
 
 def test_the_wheels_packages_are_the_folders_that_exist() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     assert declared == sorted({module_of(path.parent / "__init__.py") for path in production()})
-
-
-def test_the_parents_side_and_the_clients_never_import_each_other() -> None:
-    modules = graph()
-    for side, other in (("aggregator", "client"), ("client", "aggregator")):
-        own = [module for module in modules if module.startswith(f"fedbucket.{side}.")]
-        assert own
-        assert not [
-            each for module in own for each in reached(module, modules) if each.startswith(f"fedbucket.{other}.")
-        ]
 
 
 def test_cloud_sdks_stay_with_the_stores_and_the_functions() -> None:
@@ -288,13 +269,15 @@ def loaded_by(modules: list[str]) -> list[str]:
 
 
 def test_the_parents_side_starts_without_what_only_clients_need() -> None:
-    modules = modules_of("exchange", "aggregator")
+    modules = modules_of("protocol", "aggregator")
     assert {"fedbucket.aggregator.rounds", "fedbucket.protocol.stores"} <= set(modules)
     assert loaded_by(modules) == []
 
 
 def test_the_command_line_and_the_help_of_each_command_load_no_library_of_a_role() -> None:
-    assert loaded_by(["fedbucket.ui.cli", *(f"fedbucket.ui.cli.{module}" for module in COMMANDS.values())]) == []
+    modules = [load_command(name).callback.__module__ for name in COMMANDS]
+    assert len(set(modules)) == len(COMMANDS)
+    assert loaded_by(modules) == []
 
 
 def test_what_is_loaded_is_seen() -> None:
@@ -350,6 +333,7 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.reports.runs.journal",
         "fedbucket.reports.content.bucket",
         "fedbucket.reports.content.lines",
+        "fedbucket.learners.results",
     ),
     "onnx": (
         "fedbucket.learners.prediction.onnx_dates",
@@ -369,7 +353,7 @@ ROLES: dict[str, tuple[str, ...]] = {
         "fedbucket.protocol.masking.streams",
         "fedbucket.protocol.consortium.signatures",
     ),
-    "report": ("fedbucket.reports.content", "fedbucket.reports.runs.export"),
+    "report": ("fedbucket.reports", "fedbucket.reports.runs.export"),
     "docx": ("fedbucket.reports.render.word", "fedbucket.reports.render.word_figures"),
     "parquet": (
         "fedbucket.tables.formats.parquet",
@@ -530,4 +514,4 @@ def test_no_function_escapes_ruffs_ban_on_temporary_files_and_only_commands_hand
     sources = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
     handler = re.compile(r"signal\.signal\((?!.*SIG_IGN)")
     assert [path for path in sources if re.search(r"(?m)^ +(import|from) tempfile", path.read_text())] == []
-    assert {path.parent.name for path in sources if handler.search(path.read_text())} == {"commands"}
+    assert {path.parent.name for path in sources if handler.search(path.read_text())} == {"cli"}

@@ -75,7 +75,9 @@ def test_a_zip_holds_its_side_and_nothing_of_the_other(cloud: str, tmp_path: Pat
         } <= side
         assert not [name for name in side if "__pycache__" in name or name == "__init__.py"]
         packages = {name.split("/")[1] for name in side if name.count("/") > 1}
-        assert packages <= {"exchange", "tables", "learners", "aggregator", "client", "deployment", "models", "results"}
+        assert packages <= {"protocol", "tables", "learners", "aggregator", "client", "deployment"}
+        assert "fedbucket/aliases.toml" in side
+        assert not [name for name in side if name.startswith(("fedbucket/tables/sql/", "fedbucket/deployment/cloud/"))]
     assert "fedbucket/aggregator/rounds.py" in names["parent"]
     assert {"fedbucket/client/rounds.py", "fedbucket/client/ledger/ledger.py", "task.py"} <= names["client"]
     assert not [

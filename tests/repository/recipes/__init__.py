@@ -1,1 +1,1 @@
-"""The recipes of CONTRIBUTING, performed."""
+"""The recipes of the developer's guide, performed."""

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from tests.repository.recipes.copies import Copy
 
-MODULE = "fedbucket/ui/cli/count.py"
+MODULE = "fedbucket/ui/cli/operate/count.py"
 TABLE = "fedbucket/ui/cli/__init__.py"
 
 COMMAND = '''"""`fedbucket count`."""

@@ -27,7 +27,7 @@ def run_and_list_imports(arguments, variables):
 
 
 def list_commands_in(modules):
-    return [name for name, module in COMMANDS.items() if f"fedbucket.ui.cli.{module}" in modules]
+    return [name for name in COMMANDS if load_command(name).callback.__module__ in modules]
 
 
 def completing(typed):

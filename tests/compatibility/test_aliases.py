@@ -1,0 +1,144 @@
+"""Every name of the newest release is still found at its released path, with its members and arguments."""
+
+import ast
+import inspect
+import pickle
+import subprocess
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+from pkgutil import resolve_name
+
+import pytest
+
+import fedbucket
+from fedbucket.aliases import MOVED, RENAMED
+from fedbucket.protocol import errors
+from fedbucket.protocol.consortium import records
+from tests.compatibility.make_fixtures import RELEASES, open_fixture
+
+# Task files, entry points and programs, which cannot be imported without side effects.
+NOT_IMPORTED = ("_task.py", "/__main__.py", "/main.py", "/function_app.py", "/preload.py", "/until_end_of_input.py")
+
+
+def read_released_modules():
+    """Yield the path and the syntax tree of each module in the newest release."""
+    commit = list(RELEASES.values())[-1]
+    with open_fixture(f"{commit}/package") as package:
+        for file in package.namelist():
+            if file.endswith(".py") and not file.endswith(NOT_IMPORTED):
+                path = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+                yield path, ast.parse(package.read(file))
+
+
+def list_defined_names(statement):
+    if isinstance(statement, ast.FunctionDef | ast.ClassDef):
+        return [statement.name]
+    if isinstance(statement, ast.AnnAssign):
+        return [statement.target.id]
+    if isinstance(statement, ast.Assign):
+        names = [node for node in ast.walk(statement.targets[0]) if isinstance(node, ast.Name)]
+        return [name.id for name in names if isinstance(name.ctx, ast.Store)]
+    return []
+
+
+def accepts_released_arguments(function, released):
+    """Return whether the function still takes each released argument, by its name and at its position."""
+    parameters = inspect.signature(function).parameters
+    positional = [name for name, parameter in parameters.items() if parameter.kind == parameter.POSITIONAL_OR_KEYWORD]
+    released_positional = [argument.arg for argument in released.args]
+    if positional[: len(released_positional)] != released_positional:
+        return False
+    return all(argument.arg in parameters for argument in released.kwonlyargs)
+
+
+def is_field(owner, name):
+    return any(name in inspect.get_annotations(base) for base in getattr(owner, "__mro__", ()))
+
+
+def find_breaks(path, released, owner):
+    """Yield what a module or class has lost since its release."""
+    for statement in released.body:
+        for name in list_defined_names(statement):
+            is_private = name.startswith("_") and name != "__init__"
+            if is_private or is_field(owner, name):
+                continue
+            if not hasattr(owner, name):
+                yield f"{path}.{name} is gone"
+                continue
+            value = getattr(owner, name)
+            function = getattr(value, "__func__", value)
+            if isinstance(statement, ast.ClassDef):
+                yield from find_breaks(f"{path}.{name}", statement, value)
+            is_function = isinstance(statement, ast.FunctionDef) and inspect.isfunction(function)
+            if is_function and not accepts_released_arguments(function, statement.args):
+                yield f"{path}.{name} has other arguments"
+
+
+@pytest.mark.lengthy
+def test_released_names_are_found():
+    pytest.importorskip("transformers")
+    modules = dict(read_released_modules())
+    assert "fedbucket.exchange.errors" in modules
+    breaks = []
+    for path, tree in modules.items():
+        breaks += find_breaks(path, tree, import_module(path))
+    assert not breaks, "\n".join(breaks)
+
+
+def test_a_lost_name_or_argument_is_detected():
+    released = ast.parse("def load(file): ...\nLIMIT = 1")
+    assert list(find_breaks("m", released, fedbucket)) == ["m.load has other arguments", "m.LIMIT is gone"]
+
+
+def test_every_moved_module_exists():
+    assert [current for current in MOVED.values() if find_spec(f"fedbucket.{current}") is None] == []
+
+
+@pytest.mark.lengthy
+def test_a_released_path_gives_the_current_objects():
+    pytest.importorskip("transformers")
+    for released in sorted(MOVED.keys() - {"client.tables.task"}):  # that one runs only as a task file
+        alias = import_module(f"fedbucket.{released}")
+        current = import_module(f"fedbucket.{MOVED[released]}")
+        for name, value in list(vars(current).items()):
+            if not name.startswith("_") and not inspect.ismodule(value):
+                assert getattr(alias, name) is value, f"{released}.{name}"
+    for released, current in RENAMED.items():
+        assert resolve_name(f"fedbucket.{released}") is resolve_name(f"fedbucket.{current}"), released
+
+
+def test_a_submodule_follows_its_own_alias():
+    from fedbucket.exchange import consortium
+
+    assert consortium is records
+
+
+def test_a_pickle_finds_a_class_at_its_released_path():
+    assert pickle.loads(b"cfedbucket.exchange.errors\nSettingsError\n.") is errors.SettingsError  # noqa: S301
+
+
+def test_an_unknown_path_is_still_an_error():
+    with pytest.raises(ModuleNotFoundError, match=r"fedbucket\.exchange\.nothing"):
+        import_module("fedbucket.exchange.nothing")
+    assert not hasattr(fedbucket.exchange, "nothing")
+
+
+@pytest.mark.lengthy
+def test_released_paths_work_in_a_new_process():
+    program = (
+        "import fedbucket.tables\n"
+        "from fedbucket.exchange.stores import *\n"
+        "print(open_store.__module__, fedbucket.tables.encoding.__name__, fedbucket.results.rows.__name__)"
+    )
+    output = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert output.split() == [
+        "fedbucket.protocol.stores",
+        "fedbucket.tables.rows.encoding",
+        "fedbucket.learners.results.rows",
+    ]
+
+
+@pytest.mark.parametrize("name", fedbucket.__all__)
+def test_public_name_is_exported(name):
+    assert getattr(fedbucket, name).__name__ == name
