@@ -110,4 +110,5 @@ nav:
   - Project:
       - CHANGELOG.md
       - CONTRIBUTING.md
+      - docs/development.md
       - SECURITY.md
